@@ -74,7 +74,7 @@ class Deployments(Site):
         spec = pod_spec("web-without-policy.yaml")
         [container] = spec["containers"]
         del container["command"][: container["command"].index("--") + 1]
-        container["env"][-1:] = [
+        container["env"][-2:-1] = [
             {"name": "CONCLAVECTL_CERT", "value": "/run/conclave/tls.crt"},
             {"name": "CONCLAVECTL_KEY", "value": "/run/conclave/tls.key"},
         ]
@@ -108,9 +108,9 @@ class Copies(unittest.TestCase):
 
         self.assertEqual(pod_spec("web-without-operator.yaml"), with_operator)
 
-    def test_the_short_example_adds_six_lines_apart_from_its_probe_and_account(self) -> None:
+    def test_the_short_example_adds_five_lines_apart_from_its_probe_and_account(self) -> None:
         lines = (EXAMPLES / "web.yaml").read_text().splitlines()
-        self.assertLessEqual(sum(line.endswith("# +") for line in lines), 6)
+        self.assertLessEqual(sum(line.endswith("# +") for line in lines), 5)
 
         plain = "\n".join(line for line in lines if "# +" not in line)
         self.assertNotIn("conclave", plain.lower())

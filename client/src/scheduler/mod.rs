@@ -71,6 +71,8 @@ pub struct LastRun {
     pub is_done: bool,
     /// Whether it is not done, and the process that started it still leads.
     pub is_running: bool,
+    /// The first scheduled time that has passed while it is still running. No later run starts until it ends.
+    pub blocked_time_s: Option<i64>,
     /// The result that was given to [`Run::done_with`].
     pub result: Option<String>,
     /// The host that was given to [`Run::done_with`].
@@ -100,6 +102,8 @@ pub struct Run {
     pub time_s: i64,
     /// The time of the previous run, if it was not marked done.
     pub interrupted: Option<i64>,
+    /// The next scheduled time. That run waits until this one is done.
+    pub next_time_s: Option<i64>,
     /// The leadership: provides the fencing token, and [`Shard::run`] to prevent overlapping runs.
     pub office: Shard,
     prefix: KeyPrefix,
@@ -147,15 +151,22 @@ impl Scheduler {
     pub async fn last_run(store: &(impl Store + Clone), name: &str) -> Result<Option<LastRun>, Error> {
         let prefix = KeyPrefix::new(store, name);
         prefix.settings::<serde_json::Value>("scheduler").await?;
-        let reads = [txn::read(prefix.one(LAST_RUN_KEY)), txn::read(prefix.all("office/owner/"))];
-        let ([last, leaders], _) = prefix.read(reads).await?;
+        let reads = [
+            txn::read(prefix.one(LAST_RUN_KEY)),
+            txn::read(prefix.all("office/owner/")),
+            txn::read(prefix.one(PLAN_KEY)),
+        ];
+        let ([last, leaders, plan], _) = prefix.read(reads).await?;
         let Some(last) = last.kvs.first() else { return Ok(None) };
 
         let record: RunRecord = decode(last)?;
         let has_run = matches!(record.history(last), History::Ran(_));
         let RunRecord { time_s, is_done, result, host } = record;
         let is_running = !is_done && leaders.kvs.iter().any(|leader| leader.create_revision < last.mod_revision);
-        Ok(has_run.then_some(LastRun { time_s, is_done, is_running, result, host }))
+        let plan: Option<Plan> = plan.kvs.first().map(decode).transpose()?;
+        let next_time_s = plan.and_then(|plan| plan.schedule.after(time_s));
+        let blocked_time_s = next_time_s.filter(|next_s| is_running && *next_s <= now_s(&prefix));
+        Ok(has_run.then_some(LastRun { time_s, is_done, is_running, blocked_time_s, result, host }))
     }
 
     /// Waits until this process leads and a run is due. A cancelled or failed call may consume that run.
@@ -190,7 +201,15 @@ impl Scheduler {
                 let conditions = vec![office.fence(), txn::written_at(prefix.key(LAST_RUN_KEY), mod_revision)];
                 if let Some(start_revision) = prefix.write(conditions, started).await? {
                     let interrupted = (!last.is_done).then_some(last.time_s);
-                    return Ok(Run { time_s, interrupted, office, prefix: prefix.clone(), start_revision });
+                    let next_time_s = plan.schedule.after(time_s);
+                    return Ok(Run {
+                        time_s,
+                        interrupted,
+                        next_time_s,
+                        office,
+                        prefix: prefix.clone(),
+                        start_revision,
+                    });
                 }
                 // The leader or the last run has changed. Find out whether this process still leads.
                 self.member.step().await?;

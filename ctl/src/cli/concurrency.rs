@@ -2,11 +2,10 @@
 
 use std::{ffi::OsString, time::Duration};
 
-use clap::Args;
-use conclave_client::Check;
+use clap::{Args, builder::Resettable};
 use conclave_net::url::Url;
 
-use super::{Probing, Supervision, probe, value};
+use super::{CheckTarget, Probing, Supervision, probe, value};
 
 /// `lock`
 #[derive(Clone, Debug, Args)]
@@ -16,16 +15,22 @@ Examples:
   conclavectl lock deploy -- ./deploy.sh -v    run a program while it is held
   conclavectl lock --no-wait backup -- ./backup.sh
   conclavectl lock scheduler --check=http://127.0.0.1:8080/health -- ./scheduler
+  conclavectl lock web-leader -- conclavectl service register web :8080 --check=/health -- ./web
 
 The program gets ETCD_LOCK_KEY, ETCD_LOCK_REV and the fencing token CONCLAVE_LOCK_TOKEN in its environment. Its exit
 code becomes this command's. Signals go to the program. The lock is released when it and its background processes,
 including daemons, have exited. The helpers of GnuPG and OpenSSH do not count.
 
 If the lock is lost or about to expire, or if --check fails, all are stopped and the exit code is 75. If this command is
-killed, so are they.")]
-// One slow response must not replace a leader.
+killed, so are they.
+
+If the program is `conclavectl service register`, its --check is also this command's, unless this one has its own.")]
 #[command(mut_arg("failures_before_critical", |count| {
-    count.default_value("3").help("Consecutive failed probes after which the program is stopped")
+    count.help("Consecutive failed probes after which the program is stopped [default: 3]")
+}))]
+// The options of a check also apply to one that is adopted from a nested command.
+#[command(mut_args(|option| {
+    if option.get_help_heading() == Some("With --check") { option.requires(Resettable::<clap::Id>::Reset) } else { option }
 }))]
 pub(crate) struct Lock {
     /// NAME, and optionally a program with its arguments
@@ -43,19 +48,22 @@ pub(crate) struct Lock {
     /// Serve a readiness probe that passes while the lock is held or awaited, such as `http://0.0.0.0:8081`
     #[arg(long, value_name = "URL", value_parser = http_url)]
     pub(crate) ready_url: Option<Url>,
-    /// Stop the program if this health check fails: http(s)://HOST:PORT/PATH, tcp://HOST:PORT or grpc://HOST:PORT
-    #[arg(long, value_name = "URL", value_parser = probe::target)]
-    pub(crate) check: Option<Check>,
-    /// Time that the program has to pass --check for the first time; failed probes count from that pass, or after this time
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = value::duration, requires = "check")]
-    pub(crate) start_period: Duration,
+    /// Stop the program if this health check fails: http(s)://HOST:PORT/PATH, tcp://HOST:PORT, grpc://HOST:PORT or exec:COMMAND
+    #[arg(long, value_name = "TARGET", value_parser = probe::target)]
+    pub(crate) check: Option<CheckTarget>,
+    /// Time that the program has to pass --check for the first time; failed probes count from that pass, or after this time [default: 1m]
+    #[arg(long, value_name = "DURATION", value_parser = value::duration)]
+    pub(crate) start_period: Option<Duration>,
+    /// Pass SIGQUIT on without taking it for a request to stop, as for a JVM's thread dump
+    #[arg(long)]
+    pub(crate) pass_quit: bool,
     #[command(flatten)]
     pub(crate) supervision: Supervision,
     #[command(flatten)]
     pub(crate) probing: Probing,
 }
 
-fn http_url(text: &str) -> Result<Url, &'static str> {
+pub(super) fn http_url(text: &str) -> Result<Url, &'static str> {
     Url::parse(text).ok().filter(|url| !url.tls && !url.host.is_empty()).ok_or("expected http://HOST:PORT")
 }
 

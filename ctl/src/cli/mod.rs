@@ -43,6 +43,7 @@ pub(crate) mod zookeeper;
 
 mod credentials;
 mod help;
+mod own_host;
 mod parse;
 #[cfg(test)]
 mod reference;
@@ -66,7 +67,7 @@ pub(crate) use kv::{Compaction, Del, Get, Lease, Put, Txn, TxnLine, TxnRequest, 
 pub(crate) use measure::{Bench, Check, CheckRun, Doctor, Top};
 pub(crate) use mirror::{Ends, FinishOptions, MakeMirror, Mirror};
 pub(crate) use parse::{Read, read, read_line, tree};
-pub(crate) use probe::{Probing, millis};
+pub(crate) use probe::{CheckTarget, Probing, millis};
 pub(crate) use program::Supervision;
 pub(crate) use quota::{Quota, QuotaLimits};
 pub(crate) use revert::Revert;

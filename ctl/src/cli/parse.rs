@@ -18,8 +18,9 @@ use crate::failure::{Failure, code};
 
 /// Environment variable prefixes, in order of precedence.
 const PREFIXES: [&str; 2] = ["CONCLAVECTL_", "ETCDCTL_"];
-/// Variables that have no flag. `watch`, `contexts` and `recover` read them.
-const VARIABLES_WITHOUT_FLAG: [&str; 4] = ["WATCH_KEY", "WATCH_RANGE_END", "CONFIG", "LOST_CLUSTER_ID"];
+/// Variables that have no flag. `watch`, `contexts`, `recover` and `own_host` read them.
+const VARIABLES_WITHOUT_FLAG: [&str; 5] =
+    ["WATCH_KEY", "WATCH_RANGE_END", "CONFIG", "LOST_CLUSTER_ID", "ADVERTISE_HOST"];
 /// The commands whose last arguments are a program.
 const PROGRAM_COMMANDS: [&str; 5] = ["lock", "cron", "queue work", "topic consume", "service register"];
 
@@ -46,6 +47,9 @@ pub(crate) fn read(
         Ok(mut cli) => {
             cli.globals.sources = sources;
             credentials::choose(&mut cli, lookup(environment, "USER").map(|(_, user)| user))?;
+            if let super::Command::Service(super::Service::Register(instance)) = &mut cli.command {
+                instance.resolve_check()?;
+            }
             Ok(Read::Run(Box::new(cli)))
         }
         Err(error) => explain(&error),

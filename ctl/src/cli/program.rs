@@ -17,4 +17,10 @@ pub(crate) struct Supervision {
     /// After the program succeeds, do not wait for the daemons that it started (processes that called setsid)
     #[arg(long, conflicts_with = "wait_for_daemons")]
     pub(crate) leave_daemons: bool,
+    /// The time after which the program is stopped. Only `cron` has a flag for it.
+    #[arg(skip)]
+    pub(crate) time_limit: Option<Duration>,
+    /// Whether the program is `service register`, which passes signals on to a program of its own.
+    #[arg(skip)]
+    pub(crate) is_nested: bool,
 }

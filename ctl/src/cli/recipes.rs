@@ -53,13 +53,17 @@ Examples:
   conclavectl cron reports '0 3 * * *' -- ./report.sh
   conclavectl cron reports                     show the last run and its result
 
-The program gets CONCLAVE_CRON_TIME (seconds since 1970) and CONCLAVE_CRON_TOKEN. No scheduled time runs twice.")]
+The program gets CONCLAVE_CRON_TIME (seconds since 1970) and CONCLAVE_CRON_TOKEN. No scheduled time runs twice.
+Runs never overlap, so one that hangs blocks the schedule on all machines until --time-limit stops it.")]
     #[command(mut_arg("words", |words| words.required(false).requires("schedule")))]
     Cron {
         name: String,
         /// Minute, hour, day, month and weekday in UTC, optionally preceded by the second
         #[arg(requires = "words")]
         schedule: Option<Schedule>,
+        /// Stop a run that takes longer than this, and record it as failed; 0 sets no limit [default: 0]
+        #[arg(long, value_name = "DURATION", value_parser = value::duration, requires = "words")]
+        time_limit: Option<Duration>,
         #[command(flatten)]
         program: Program,
     },

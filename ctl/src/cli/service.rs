@@ -4,8 +4,12 @@ use std::{ffi::OsString, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use conclave_client::Check;
+use conclave_net::url::Url;
 
-use super::{Probing, Supervision, probe, value};
+use super::{CheckTarget, Probing, Supervision, concurrency::http_url, own_host, probe, value};
+use crate::failure::Failure;
+
+const DEFAULT_DRAIN: Duration = Duration::from_secs(2);
 
 /// `service`
 #[derive(Clone, Debug, Subcommand)]
@@ -13,11 +17,14 @@ pub(crate) enum Service {
     /// Register an instance while this command or its program runs, or permanently
     #[command(after_help = "\
 Examples:
-  conclavectl service register payments 10.0.0.7:8080 --check=http://10.0.0.7:8080/health -- ./payments --port=8080
+  conclavectl service register payments 10.0.0.7:8080 --check=/health -- ./payments --port=8080
   conclavectl service register payments 10.0.0.7:8080
   conclavectl service register payments 10.0.0.7:8080 --weight=3 --zone=a --label=version=2
   conclavectl service register payments 10.0.0.7:8080 --check=http://10.0.0.7:8080/health
   conclavectl service register payments 10.0.0.7:8080 --ttl=30s --tag=canary
+
+An ADDRESS such as :8080 takes its host from CONCLAVECTL_ADVERTISE_HOST, and so does a --check such as
+https://:8443/health.
 
 With a program, the instance is registered once the program listens, and removed before the program is told to stop.
 With --check too, this command probes the program, and the instance is registered only while the check passes.
@@ -90,6 +97,7 @@ pub(crate) enum CheckStatus {
 pub(crate) struct InstanceName {
     pub(crate) service: String,
     /// ID of the instance, which is its address unless it was registered with another
+    #[arg(value_parser = own_host::complete)]
     pub(crate) id: String,
     /// Node of the instance, if `service health` shows one
     #[arg(long)]
@@ -101,8 +109,8 @@ pub(crate) struct InstanceName {
 pub(crate) struct ServiceInstance {
     #[arg(value_name = "SERVICE", value_parser = name)]
     pub(crate) service: String,
-    /// Address of the instance, as HOST:PORT
-    #[arg(value_name = "ADDRESS", value_parser = name)]
+    /// Address of the instance, as HOST:PORT or :PORT
+    #[arg(value_name = "ADDRESS", value_parser = address)]
     pub(crate) address: String,
     /// Relative share of calls, which some proxies ignore; 0 for no new calls
     #[arg(long, default_value = "1")]
@@ -116,9 +124,12 @@ pub(crate) struct ServiceInstance {
     /// Tag by which DNS and other queries can select the instance; may be repeated
     #[arg(long = "tag", value_parser = tag)]
     pub(crate) tags: Vec<String>,
-    /// Health check: http(s)://HOST:PORT/PATH, tcp://HOST:PORT or grpc://HOST:PORT
-    #[arg(long, value_name = "URL", value_parser = probe::target)]
-    pub(crate) check: Option<Check>,
+    /// Health check: /PATH at ADDRESS, http(s)://HOST:PORT/PATH, tcp://HOST:PORT, grpc://HOST:PORT or exec:COMMAND
+    #[arg(long, value_name = "TARGET", value_parser = probe::target)]
+    pub(crate) check: Option<CheckTarget>,
+    /// Serve a readiness probe that passes while the instance is listed, such as `http://0.0.0.0:8081`
+    #[arg(long, value_name = "URL", value_parser = http_url)]
+    pub(crate) ready_url: Option<Url>,
     /// Withdraw an instance that is not managed when checks have failed for this long [default: 10s]
     #[arg(long, value_parser = value::duration, requires = "check")]
     pub(crate) withdraw_after: Option<Duration>,
@@ -142,8 +153,12 @@ pub(crate) struct ServiceInstance {
 #[command(mut_arg("kill_after", |limit| limit.default_value("0")))]
 pub(crate) struct ServiceProgram {
     /// Time from the instance's removal until the program gets a stop signal, in which callers learn of the removal
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = value::duration, requires = "words")]
-    pub(crate) drain: Duration,
+    /// [default: 2s, or 0 for the only instance under `lock`]
+    #[arg(long, value_name = "DURATION", value_parser = value::duration, requires = "words")]
+    pub(crate) drain: Option<Duration>,
+    /// Pass SIGQUIT on without taking it for a request to stop, as for a JVM's thread dump
+    #[arg(long, requires = "words")]
+    pub(crate) pass_quit: bool,
     /// Register at once, without waiting until ADDRESS accepts connections
     #[arg(long, requires = "words")]
     pub(crate) no_wait: bool,
@@ -174,7 +189,35 @@ pub(crate) struct ManagedOptions {
     pub(crate) ttl: Option<Duration>,
 }
 
+impl ServiceProgram {
+    pub(crate) fn drain(&self) -> Duration {
+        self.drain.unwrap_or(DEFAULT_DRAIN)
+    }
+}
+
 impl ServiceInstance {
+    /// Turns a path into a URL, and fails if an option needs this command to keep running while it would exit.
+    pub(super) fn resolve_check(&mut self) -> Result<(), Failure> {
+        self.check = self.check.take().map(|target| target.at(&self.address)).transpose()?;
+        if self.has_program() {
+            return Ok(());
+        }
+
+        if matches!(self.check, Some(CheckTarget::Command(_))) || self.probing.check_tls_name.is_some() {
+            return Err(Failure::bad_args("--check=exec:COMMAND and --check-tls-name need a program after `--`")
+                .hint("Without a program, the members run the check."));
+        }
+        if self.ready_url.is_some() && (self.is_managed() || self.check.is_some()) {
+            return Err(Failure::bad_args("--ready-url applies only to an instance that ends with this command"));
+        }
+        Ok(())
+    }
+
+    /// Returns the check, if it is one that the members can run.
+    pub(crate) fn network_check(&self) -> Option<&Check> {
+        if let Some(CheckTarget::Network(check)) = &self.check { Some(check) } else { None }
+    }
+
     pub(crate) fn has_program(&self) -> bool {
         !self.program.words.is_empty()
     }
@@ -191,6 +234,10 @@ fn tag(text: &str) -> Result<String, &'static str> {
 
 fn name(text: &str) -> Result<String, &'static str> {
     if text.contains(char::is_control) { Err("it must not contain control characters") } else { Ok(text.to_owned()) }
+}
+
+fn address(text: &str) -> Result<String, String> {
+    own_host::complete(&name(text)?)
 }
 
 fn session_ttl(text: &str) -> Result<Duration, String> {

@@ -5,35 +5,47 @@ use std::{
     future::pending,
     os::unix::{ffi::OsStrExt, process::ExitStatusExt},
     process::{Command, ExitStatus},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use conclave_client::Guard;
+use conclave_net::systemd;
 use conclave_wire::etcdserverpb::RangeResponse;
 use tokio::time::timeout;
 
 use super::{
-    Invocation, bytes, preflight, program,
+    Invocation, bytes, nested, preflight, program,
     program_check::ProgramCheck,
     session::{Holder, Holding, Stop},
 };
 use crate::{
-    cli::{Globals, Lock},
+    cli::{Globals, Lock, Probing, ServiceInstance},
     client::Deadline,
     failure::{Failure, code},
-    print::{Printable, quote},
+    print::{Printable, notice, quote},
 };
 
 const EXPIRED: &str = "session expired";
+const DEFAULT_START_PERIOD: Duration = Duration::from_secs(60);
+/// The end of a wait of this length is reported, as the wait itself is.
+const NOTABLE_WAIT: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(globals: &Globals, args: Lock) -> Result<(), Failure> {
+pub(super) async fn run(globals: &Globals, mut args: Lock) -> Result<(), Failure> {
     let [name, words @ ..] = &args.args[..] else {
         return Err(Failure::bad_args("lock takes a lock name argument and an optional command to execute"));
     };
-    let check = health_check(&args)?;
+    let registration = nested::registration(words)?;
+    let check = health_check(&args, registration.as_ref())?;
+    if let Some(ServiceInstance { program, .. }) = registration {
+        args.supervision.is_nested = true;
+        args.pass_quit |= program.pass_quit;
+        // A program that the nested command still shows as starting must not be stopped by default.
+        args.start_period.get_or_insert(program.start_period.max(DEFAULT_START_PERIOD));
+    }
+
     let invocation = Invocation::new(globals)?;
-    let stop = Stop::for_command(/* has_program */ !words.is_empty())?;
+    let stop = Stop::for_command(/* has_program */ !words.is_empty())?.passing_quit(args.pass_quit);
     let login_deadline = wait_limit(&args).map_or(Deadline::NEVER, Deadline::after);
     let mut holder = Holder::with_stop(&invocation, args.ttl, stop.subscribe()?, login_deadline).await?;
     let done = hold(&invocation, &mut holder, stop, bytes(name.clone()), words, &args, check).await;
@@ -41,13 +53,29 @@ pub(super) async fn run(globals: &Globals, args: Lock) -> Result<(), Failure> {
     done
 }
 
-/// Returns the check of `--check`, if there is one.
-pub(super) fn health_check(args: &Lock) -> Result<Option<ProgramCheck>, Failure> {
-    let Some(target) = &args.check else { return Ok(None) };
-    if args.args.len() < 2 {
-        return Err(Failure::bad_args("--check needs a program, as in `lock NAME --check=URL -- PROGRAM`"));
+/// Returns the check of `--check`, or else that of the nested `registration`, if there is one.
+pub(super) fn health_check(
+    args: &Lock,
+    registration: Option<&ServiceInstance>,
+) -> Result<Option<ProgramCheck>, Failure> {
+    if let Some(target) = args.check.clone() {
+        if args.args.len() < 2 {
+            return Err(Failure::bad_args("--check needs a program, as in `lock NAME --check=URL -- PROGRAM`"));
+        }
+        let target = match registration {
+            Some(instance) => target.at(&instance.address)?,
+            None => target,
+        };
+        return ProgramCheck::new(&target, &args.probing.for_lock(None)).map(Some);
     }
-    ProgramCheck::new(target, &args.probing).map(Some)
+    if let Some(ServiceInstance { check: Some(target), probing, .. }) = registration {
+        return ProgramCheck::new(target, &args.probing.for_lock(Some(probing))).map(Some);
+    }
+
+    if args.probing != Probing::default() || args.start_period.is_some() {
+        return Err(Failure::bad_args("the options of a check need --check, here or on a nested `service register`"));
+    }
+    Ok(None)
 }
 
 fn wait_limit(args: &Lock) -> Option<Duration> {
@@ -86,11 +114,12 @@ async fn hold(
     args: &Lock,
     check: Option<ProgramCheck>,
 ) -> Result<(), Failure> {
-    if let Some(url) = &args.ready_url {
+    if args.ready_url.is_some() || systemd::is_listening() {
         Box::pin(preflight::check(words)).await?;
-        holder.readiness.serve(url).await?;
+        holder.readiness.announce(args.ready_url.as_ref()).await?;
     }
 
+    let asked_at = Instant::now();
     let (guard, found) = tokio::select! {
         biased;
         // A standby that is stopped has not failed, but exit code 0 would tell a script that the program has run.
@@ -105,14 +134,23 @@ async fn hold(
         return holder.hold(&guard, EXPIRED).await;
     }
 
+    // A short job that has not waited stays silent, because cron mails any output.
+    let has_waited = guard.revision() > guard.token() && asked_at.elapsed() >= NOTABLE_WAIT;
+    if has_waited || check.is_some() {
+        notice(format_args!("Acquired the lock {}", quote(&name)));
+    }
+
     let prepare = |command: &mut Command| {
         command.env("ETCD_LOCK_KEY", OsStr::from_bytes(guard.key()));
         command.env("ETCD_LOCK_REV", guard.revision().to_string());
         command.env("CONCLAVE_LOCK_TOKEN", guard.token().to_string());
+        if args.supervision.is_nested {
+            nested::mark(command, args.pass_quit);
+        }
     };
     let check_failed = async {
         let Some(check) = check else { return pending().await };
-        let _ = timeout(args.start_period, check.first_pass()).await;
+        let _ = timeout(args.start_period.unwrap_or(DEFAULT_START_PERIOD), check.first_pass()).await;
         check.failure().await
     };
     let holding = Holding::Lock(&guard);

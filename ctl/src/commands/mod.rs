@@ -36,6 +36,7 @@ mod consul;
 mod elect;
 mod lock;
 mod locks;
+mod nested;
 mod preflight;
 mod program;
 mod program_check;

@@ -2,7 +2,7 @@
 
 use std::{env, ffi::OsString};
 
-use super::{Invocation, discover, lock, program, service};
+use super::{Invocation, discover, lock, nested, program, service};
 use crate::{
     cli::{self, Cli, Command, Read, Service},
     failure::Failure,
@@ -22,8 +22,9 @@ pub(super) async fn check(words: &[OsString]) -> Result<(), Failure> {
         let Cli { mut globals, command } = *nested;
         words = match command {
             Command::Lock(nested_lock) => {
-                lock::health_check(&nested_lock)?;
-                nested_lock.args.into_iter().skip(1).collect()
+                let program = nested_lock.args.get(1..).unwrap_or_default();
+                lock::health_check(&nested_lock, nested::registration(program)?.as_ref())?;
+                program.to_vec()
             }
             Command::Service(Service::Register(instance)) => {
                 // The nested command may have other endpoints or credentials.

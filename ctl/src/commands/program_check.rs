@@ -1,15 +1,22 @@
 //! `--check` with a program: this process probes the program itself, so the check needs nothing from the cluster.
 
-use std::{cell::RefCell, time::Duration};
+use std::{cell::RefCell, ffi::OsString, process::Stdio, time::Duration};
 
 use conclave_client::Check;
-use conclave_registry::{CheckKind, Health, ProbeSpec, Streak};
+use conclave_registry::{
+    CheckKind, Health, ProbeSpec, Streak,
+    probe::{Probe, Tls},
+};
+use reqwest::Url;
+use rustls::pki_types::DnsName;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
+use super::program;
 use crate::{
-    cli::Probing,
+    cli::{CheckTarget, Probing},
     failure::Failure,
     print::{notice, warn},
+    supervisor,
 };
 
 /// The limits of the pause between the probes of a program that is starting.
@@ -17,18 +24,39 @@ const MIN_START_PAUSE: Duration = Duration::from_millis(100);
 const MAX_START_PAUSE: Duration = Duration::from_secs(1);
 /// The time after which a program that has not passed yet is reported.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
+const SHELL: &str = "/bin/sh";
 
-pub(super) struct ProgramCheck(Box<ProbeSpec>, RefCell<Option<String>>);
+pub(super) struct ProgramCheck {
+    spec: Box<ProbeSpec>,
+    /// The shell command that replaces the probe of `spec`.
+    command: Option<[OsString; 3]>,
+    last_failure: RefCell<Option<String>>,
+}
 
 impl ProgramCheck {
     /// Applies the defaults and limits that the members have for their own probes.
-    pub(super) fn new(target: &Check, options: &Probing) -> Result<Self, Failure> {
+    pub(super) fn new(target: &CheckTarget, options: &Probing) -> Result<Self, Failure> {
         let invalid = |reason: String| Failure::bad_args(format!("invalid --check: {reason}"));
-        let check = conclave_registry::Check::try_from(&options.define(target));
-        match check.map_err(|error| invalid(error.to_string()))?.kind {
-            CheckKind::Probe(spec) => Ok(Self(spec, RefCell::default())),
-            _ => Err(invalid("it has no target".to_owned())),
+        let (network, command) = match target {
+            CheckTarget::Network(check) => (check.clone(), None),
+            // Members run no commands. This address is never probed; it only lets the other options be validated.
+            CheckTarget::Command(text) => {
+                (Check::Tcp("localhost:1".to_owned()), Some([SHELL, "-c", text.as_str()].map(OsString::from)))
+            }
+            CheckTarget::Path(_) => {
+                return Err(invalid("a path needs the address of a nested `service register`; give a URL".to_owned()));
+            }
+        };
+        if let Some(command) = &command {
+            program::check_executable(command)?;
         }
+
+        let check = conclave_registry::Check::try_from(&options.define(&network));
+        let CheckKind::Probe(mut spec) = check.map_err(|error| invalid(error.to_string()))?.kind else {
+            return Err(invalid("it has no target".to_owned()));
+        };
+        choose_tls(&mut spec, options.check_tls_name.as_deref())?;
+        Ok(Self { spec, command, last_failure: RefCell::default() })
     }
 
     /// Waits until a program that has just started passes. Callers are waiting for it, so this does not wait for the
@@ -40,7 +68,7 @@ impl ProgramCheck {
         loop {
             let (result, output) = self.probe().await;
             streak.record(result);
-            if streak.status_after(Health::Critical, self.0.thresholds()).is_healthy() {
+            if streak.status_after(Health::Critical, self.spec.thresholds()).is_healthy() {
                 return;
             }
 
@@ -79,7 +107,7 @@ impl ProgramCheck {
             let (result, output) = self.probe().await;
             streak.record(result);
 
-            let next = streak.status_after(status, self.0.thresholds());
+            let next = streak.status_after(status, self.spec.thresholds());
             if next.is_healthy() != initial.is_healthy() {
                 return output;
             }
@@ -91,20 +119,58 @@ impl ProgramCheck {
     }
 
     async fn probe(&self) -> (Health, String) {
-        let ProbeSpec { probe, options, timeout_ms, .. } = &*self.0;
-        let (result, output) = Box::pin(probe.run_on_one_host(options, Duration::from_millis(*timeout_ms))).await;
+        let ProbeSpec { probe, options, timeout_ms, .. } = &*self.spec;
+        let limit = Duration::from_millis(*timeout_ms);
+        let (result, output) = match &self.command {
+            Some(command) => run_command(command, limit).await,
+            None => Box::pin(probe.run_on_one_host(options, limit)).await,
+        };
         if !result.is_healthy() {
-            self.1.replace(Some(output.clone()));
+            self.last_failure.replace(Some(output.clone()));
         }
         (result, output)
     }
 
     /// Returns the output of the latest probe that failed.
     pub(super) fn last_failure(&self) -> Option<String> {
-        self.1.borrow().clone()
+        self.last_failure.borrow().clone()
     }
 
     fn interval(&self) -> Duration {
-        Duration::from_millis(self.0.interval_ms)
+        Duration::from_millis(self.spec.interval_ms)
     }
+}
+
+/// A certificate rarely names its machine's own address, so a probe verifies it only if it has a real name to expect.
+fn choose_tls(spec: &mut ProbeSpec, name: Option<&str>) -> Result<(), Failure> {
+    match (&mut spec.probe, name) {
+        (Probe::Http { url, tls, .. }, None) => {
+            if Url::parse(url).is_ok_and(|url| url.domain().is_none_or(|domain| domain == "localhost")) {
+                *tls = Tls::SkipVerify;
+            }
+        }
+        (Probe::Http { url, .. }, Some(name)) if url.starts_with("https:") => {
+            if DnsName::try_from(name).is_err() {
+                return Err(Failure::bad_args("--check-tls-name must be a host name, without a port"));
+            }
+            spec.options.local_name = name.into();
+        }
+        (_, Some(_)) => return Err(Failure::bad_args("--check-tls-name needs a --check over HTTPS")),
+        (_, None) => {}
+    }
+    Ok(())
+}
+
+/// The command's own text is left out of the result, because every reader of the service may see that.
+async fn run_command(command: &[OsString], limit: Duration) -> (Health, String) {
+    let ended = supervisor::run_within(command, limit, |command| {
+        command.stdin(Stdio::null()).stdout(Stdio::null());
+    });
+    let reason = match ended.await.map(|status| status.map(program::check_status)) {
+        Ok(Some(Ok(()))) => return (Health::Passing, "the command succeeded".to_owned()),
+        Ok(Some(Err(failure))) => format!("the command failed: {}", failure.text()),
+        Ok(None) => format!("the command did not end within {} ms", limit.as_millis()),
+        Err(error) => format!("cannot run the command: {error}"),
+    };
+    (Health::Critical, reason)
 }

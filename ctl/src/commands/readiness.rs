@@ -1,4 +1,6 @@
-//! `lock --ready-url`: a readiness probe that passes while the command holds its lock or waits in the queue.
+//! Tells systemd and the probe of `--ready-url` when a command is ready.
+//!
+//! `lock` is ready while it holds its lock or waits in the queue, and `service register` while its instance is listed.
 
 use std::{convert::Infallible, future::pending};
 
@@ -8,6 +10,7 @@ use conclave_net::{systemd, url::Url};
 use http::{Response, StatusCode};
 use tokio::sync::watch;
 
+use super::nested;
 use crate::{
     failure::{Failure, code},
     print::warn,
@@ -20,27 +23,70 @@ pub(super) fn tell_systemd() {
     }
 }
 
+/// Serves `--ready-url` in the background. `state` returns whether the probe passes, and its text.
+async fn serve(url: &Url, state: impl Fn() -> (bool, &'static str) + Clone + Send + 'static) -> Result<(), Failure> {
+    let listener = status_port::bind(&url.host, url.port)
+        .await
+        .map_err(|error| Failure::new(code::ERROR, format!("cannot listen on {url} (--ready-url): {error}")))?;
+    tokio::spawn(status_port::serve(listener, move || {
+        let (is_ready, text) = state();
+        let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        Response::builder().status(status).body(format!("{text}\n"))
+    }));
+    Ok(())
+}
+
+/// The readiness of `service register`. An outage of the cluster does not change it, because the program still serves.
+pub(super) struct InstanceReadiness {
+    is_listed: watch::Sender<bool>,
+}
+
+impl InstanceReadiness {
+    pub(super) async fn new(url: Option<&Url>) -> Result<Self, Failure> {
+        let (is_listed, receiver) = watch::channel(false);
+        if let Some(url) = url {
+            serve(url, move || if *receiver.borrow() { (true, "listed") } else { (false, "not listed") }).await?;
+        }
+        Ok(Self { is_listed })
+    }
+
+    pub(super) fn pass(&self) {
+        self.is_listed.send_replace(true);
+        if !nested::is_under_lock() {
+            tell_systemd();
+        }
+    }
+
+    pub(super) fn fail(&self) {
+        self.is_listed.send_replace(false);
+    }
+}
+
+/// The readiness of `lock`.
 #[derive(Default)]
 pub(super) struct Readiness {
-    /// The session that has a place in the queue. Only the probe's server subscribes.
+    /// The session that has a place in the queue. Only [`Self::announce`] subscribes.
     candidate: watch::Sender<Option<Session>>,
 }
 
 impl Readiness {
-    pub(super) async fn serve(&self, url: &Url) -> Result<(), Failure> {
-        let listener = status_port::bind(&url.host, url.port)
-            .await
-            .map_err(|error| Failure::new(code::ERROR, format!("cannot listen on {url} (--ready-url): {error}")))?;
+    /// From now on, reports to systemd, and to the probe at `url`.
+    pub(super) async fn announce(&self, url: Option<&Url>) -> Result<(), Failure> {
+        let mut first = self.candidate.subscribe();
+        tokio::spawn(async move {
+            if first.wait_for(Option::is_some).await.is_ok() {
+                tell_systemd();
+            }
+        });
+
+        let Some(url) = url else { return Ok(()) };
         let candidate = self.candidate.subscribe();
-        tokio::spawn(status_port::serve(listener, move || {
-            let (status, text) = match candidate.borrow().as_ref().map(Session::state) {
-                Some(State::Alive) => (StatusCode::OK, "holding or waiting for the lock"),
-                Some(State::InJeopardy) => (StatusCode::SERVICE_UNAVAILABLE, "the cluster does not respond"),
-                Some(State::Lost) | None => (StatusCode::SERVICE_UNAVAILABLE, "not in the lock's queue"),
-            };
-            Response::builder().status(status).body(format!("{text}\n"))
-        }));
-        Ok(())
+        serve(url, move || match candidate.borrow().as_ref().map(Session::state) {
+            Some(State::Alive) => (true, "holding or waiting for the lock"),
+            Some(State::InJeopardy) => (false, "the cluster does not respond"),
+            Some(State::Lost) | None => (false, "not in the lock's queue"),
+        })
+        .await
     }
 
     pub(super) fn pass_with(&self, session: &Session) {

@@ -11,6 +11,7 @@
 //!
 //! - [`Tree`] runs a program under a lock or registration. The watchdog exits only when the tree is empty, and if the
 //!   watchdog dies, `conclavectl` kills the tree. [`Running`] adds the rules for signals and daemons.
+//! - [`run_within`] runs a health check's command, and leaves nothing of it behind.
 //! - [`run`] runs every other program. The watchdog exits with the program, which may leave daemons behind.
 
 mod deadline;
@@ -47,6 +48,8 @@ use tokio::{
 use watchdog::Report;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The variable by which `lock` tells `service register` that it is its program. No further process inherits it.
+pub(crate) const UNDER_LOCK: &str = "CONCLAVE_UNDER_LOCK";
 
 /// Runs a program that holds no lock, and blocks until it exits. `prepare` sets its environment, input and output.
 ///
@@ -56,6 +59,34 @@ pub(crate) fn run(words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io:
     let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_PROGRAM, words, /* deadline */ None, prepare)?;
     let output = watchdog.wait_with_output()?;
     Ok(Output { status: exit_status(output.status, &report)?, ..output })
+}
+
+/// Runs a program beside a [`Tree`]. Returns `None` if it has not exited within `limit`. Whatever remains of it is killed
+/// then, even if this future has been dropped.
+pub(crate) async fn run_within(
+    words: &[OsString],
+    limit: Duration,
+    prepare: impl FnOnce(&mut Command),
+) -> io::Result<Option<ExitStatus>> {
+    let deadline = Instant::now() + limit;
+    let (mut watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_TREE, words, Some(deadline), prepare)?;
+    // This only collects the watchdog. `Tree::reap_as_init` may do so first, so the result must come from the report.
+    tokio::spawn(async move {
+        while matches!(watchdog.try_wait(), Ok(None)) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    });
+
+    loop {
+        match Report::read(&report) {
+            Some(Report::Exited(status) | Report::Outlived(status, _)) => {
+                return Ok(Some(ExitStatus::from_raw(status)));
+            }
+            Some(Report::NotStarted(errno)) => return Err(io::Error::from_raw_os_error(errno)),
+            _ if Instant::now() >= deadline => return Ok(None),
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
 }
 
 /// Returns the watchdog and the file to which it writes its [`Report`]. The same file passes the deadline to it.
@@ -73,7 +104,7 @@ fn spawn_watchdog(
     let mut command = Command::new("/proc/self/exe");
     command.arg0("conclave-watchdog").args([watchdog::FLAG, mode]);
     command.arg(std::process::id().to_string()).arg(report.as_raw_fd().to_string()).args(words);
-    command.env_remove(crate::client::EARLIER_PASSWORDS);
+    command.env_remove(crate::client::EARLIER_PASSWORDS).env_remove(UNDER_LOCK);
     prepare(&mut command);
     Ok((command.spawn()?, report))
 }
@@ -93,6 +124,8 @@ pub(crate) struct Tree {
     watchdog: Child,
     report: File,
     child_exited: unix::Signal,
+    /// Whether the program is `conclavectl` again, which passes signals on.
+    is_nested: bool,
 }
 
 impl Tree {
@@ -108,7 +141,7 @@ impl Tree {
         set_child_subreaper(Some(getpid()))?;
         let child_exited = unix::signal(SignalKind::child())?;
         let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_TREE, words, deadline, prepare)?;
-        Ok(Self { watchdog, report, child_exited })
+        Ok(Self { watchdog, report, child_exited, is_nested: false })
     }
 
     /// Waits until a signal can reach the program, or until it has failed to start.
@@ -132,6 +165,10 @@ impl Tree {
         let Some(Report::Running(pid)) = self.report() else { return None };
         // The watchdog reports the exit only after it has reaped the program, so another process could have the ID.
         Process::find(pid).filter(|process| process.parent.cast_unsigned() == self.watchdog.id())
+    }
+
+    fn nested_command(&self) -> Option<Process> {
+        self.is_nested.then(|| self.program()).flatten()
     }
 
     fn for_each_process(&self, visit: impl FnMut(i32)) {
@@ -176,10 +213,15 @@ impl Tree {
         }
     }
 
-    /// Sends a signal to every process of the tree.
+    /// Sends a signal to every process of the tree. A nested command gets only SIGKILL, because it would repeat any other
+    /// signal for its own program.
     pub(crate) fn signal(&self, signal: Signal) {
         let watchdog = Pid::from_child(&self.watchdog);
-        if signal == Signal::KILL { descendants::kill(watchdog) } else { descendants::signal(watchdog, signal) }
+        if signal == Signal::KILL {
+            return descendants::kill(watchdog);
+        }
+        let nested_command = self.nested_command().and_then(|command| Pid::from_raw(command.pid));
+        descendants::signal(nested_command.unwrap_or(watchdog), signal);
     }
 
     /// Ends the watchdog, and lets the remaining processes continue.

@@ -15,14 +15,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use tokio::time::sleep;
 
 use super::{
-    Stop, Tree,
+    Stop, Tree, descendants,
     leftovers::{Leftovers, is_helper, without_ssh_proxies},
     processes::{Process, send_signal},
-    signals::{Terminal, asks_to_stop},
+    signals::Terminal,
     watchdog::Report,
 };
 use crate::{
@@ -33,7 +33,8 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time from the program's exit until its remaining processes are reported.
 const WARNING_DELAY: Duration = Duration::from_secs(1);
-/// Replaces a `--kill-after` without a limit for a program that has failed its check, and so may never react to a signal.
+/// The longest `--kill-after` for a program that has failed its check, and so may never react to a signal. It also applies
+/// after a time limit, if `--kill-after` has none.
 const UNHEALTHY_KILL_AFTER: Duration = Duration::from_secs(10);
 
 pub(crate) enum Event {
@@ -50,6 +51,8 @@ pub(crate) struct Running {
     name: String,
     options: Supervision,
     terminal: Terminal,
+    /// The end of the time limit, until it has been enforced.
+    stop_at: Option<Instant>,
     is_stopping: bool,
     /// The time from which `--kill-after` counts.
     kill_timer_start: Option<Instant>,
@@ -64,12 +67,14 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    pub(crate) fn new(tree: Tree, name: String, options: Supervision) -> io::Result<Self> {
+    pub(crate) fn new(mut tree: Tree, name: String, options: Supervision) -> io::Result<Self> {
+        tree.is_nested = options.is_nested;
         Ok(Self {
             tree,
             name,
             options,
             terminal: Terminal::new()?,
+            stop_at: options.time_limit.and_then(|limit| Instant::now().checked_add(limit)),
             is_stopping: false,
             kill_timer_start: None,
             asked_pids: Vec::new(),
@@ -94,10 +99,25 @@ impl Running {
 
     /// Asks a program that has failed its health check to stop. The next steps kill it if it does not.
     pub(crate) fn stop_unhealthy(&mut self) {
-        if self.options.kill_after.is_zero() {
+        if self.options.kill_after.is_zero() || self.options.kill_after > UNHEALTHY_KILL_AFTER {
             self.options.kill_after = UNHEALTHY_KILL_AFTER;
         }
         self.forward(Signal::TERM);
+    }
+
+    fn stop_at_time_limit(&mut self) {
+        if self.stop_at.take_if(|at| *at <= Instant::now()).is_none() {
+            return;
+        }
+        warn(format_args!("{} has reached --time-limit; stopping it", self.name));
+        if self.options.kill_after.is_zero() {
+            self.options.kill_after = UNHEALTHY_KILL_AFTER;
+        }
+        // The run has failed, even if the program answers the signal with exit code 0.
+        self.interrupted_by.get_or_insert(Signal::TERM);
+        if self.kill_timer_start.is_none() {
+            self.forward(Signal::TERM);
+        }
     }
 
     /// Supervises the program until the next event, or for a moment. Call it in a loop. Cancel safe.
@@ -113,6 +133,9 @@ impl Running {
             }
             self.wait_for_orphans(leftovers);
         }
+        if matches!(report, Some(Report::Running(_) | Report::Outlived(..))) {
+            self.stop_at_time_limit();
+        }
         self.kill_if_overdue();
         self.tree.reap_as_init();
 
@@ -121,10 +144,10 @@ impl Running {
             // Signals come first, because one that was sent to every process may have ended the tree already. A signal
             // stays queued until there is a program to forward it to.
             signal = signals.next(), if report.is_some() => {
-                if asks_to_stop(signal) {
+                if signals.asks_to_stop(signal) {
                     return Some(Event::StopSignal(signal));
                 }
-                self.forward(signal);
+                self.deliver(signal, /* asks_to_stop */ false);
                 None
             }
             ended = self.tree.wait() => Some(Event::Ended(ended.map(|status| self.outcome(status)))),
@@ -132,8 +155,13 @@ impl Running {
         }
     }
 
-    /// Passes a signal on to the program, or to the orphans that have taken its place.
+    /// Passes a request to stop on to the program.
     pub(crate) fn forward(&mut self, signal: Signal) {
+        self.deliver(signal, /* asks_to_stop */ true);
+    }
+
+    /// Sends a signal to the program, or to the orphans that have taken its place.
+    fn deliver(&mut self, signal: Signal, asks_to_stop: bool) {
         let recipients = self.tree.program().map_or_else(|| self.tree.top_processes(), |program| vec![program]);
         let report = self.tree.report();
 
@@ -152,7 +180,7 @@ impl Running {
             self.interrupted_by = Some(signal);
         }
 
-        if asks_to_stop(signal) {
+        if asks_to_stop {
             self.is_stopping = true;
             // An interactive program handles Ctrl-C and continues, and a shell's background jobs ignore it.
             if !is_from_terminal {
@@ -218,8 +246,14 @@ impl Running {
     /// A shell does not pass a signal on to its foreground command, and runs its trap only after that has ended.
     fn ask_all_to_stop(&mut self) {
         self.has_asked_all = true;
+        let mut asked_pids = self.asked_pids.clone();
+        // A nested command has asked its own program. That is a child of its watchdog.
+        for watchdog in self.tree.nested_command().map(|command| children_of(&command)).unwrap_or_default() {
+            asked_pids.push(watchdog.pid);
+            asked_pids.extend(children_of(&watchdog).iter().map(|process| process.pid));
+        }
         self.tree.for_each_process(|pid| {
-            if !self.asked_pids.contains(&pid) {
+            if !asked_pids.contains(&pid) {
                 send_signal(pid, Signal::TERM);
                 self.interrupted_by = Some(Signal::TERM);
             }
@@ -247,6 +281,10 @@ impl Running {
             _ => status,
         }
     }
+}
+
+fn children_of(process: &Process) -> Vec<Process> {
+    Pid::from_raw(process.pid).map(descendants::children).unwrap_or_default()
 }
 
 fn describe(process: &Process) -> String {

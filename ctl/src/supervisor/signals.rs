@@ -24,17 +24,13 @@ const OTHERS: [Signal; 10] = [
     Signal::POWER,
 ];
 
-/// Whether `signal` asks a program to stop. Servers use the other signals to reload, or to reopen their logs.
-pub(super) fn asks_to_stop(signal: Signal) -> bool {
-    [Signal::TERM, Signal::INT, Signal::QUIT].contains(&signal)
-}
-
 /// Receives terminating signals. Once a `Stop` has been created, those signals no longer end the process. If there are
 /// several, each receives every signal.
 pub(crate) struct Stop {
     streams: Vec<(Signal, unix::Signal)>,
     has_program: bool,
     had_terminal: bool,
+    passes_quit: bool,
 }
 
 impl Stop {
@@ -46,7 +42,7 @@ impl Stop {
     /// A command with a program is stopped only by the signals that stop a program. A reload or a log rotation is often
     /// sent to every machine, and must not end the commands that stand by.
     pub(crate) fn for_command(has_program: bool) -> Result<Self, Failure> {
-        let mut stop = Self { streams: Vec::new(), has_program, had_terminal: has_terminal() };
+        let mut stop = Self { streams: Vec::new(), has_program, had_terminal: has_terminal(), passes_quit: false };
         stop.receive(&[Signal::INT, Signal::TERM])?;
         stop.receive(&without_ignored(&OTHERS))?;
         if has_program {
@@ -57,7 +53,17 @@ impl Stop {
 
     /// Returns another receiver of the signals that arrive from now on.
     pub(crate) fn subscribe(&self) -> Result<Self, Failure> {
-        Self::for_command(self.has_program)
+        Ok(Self::for_command(self.has_program)?.passing_quit(self.passes_quit))
+    }
+
+    /// Sets whether SIGQUIT is an ordinary signal for the program. A JVM answers it with a thread dump, and continues.
+    pub(crate) fn passing_quit(self, passes_quit: bool) -> Self {
+        Self { passes_quit, ..self }
+    }
+
+    /// Whether `signal` asks a program to stop. Servers use the other signals to reload, or to reopen their logs.
+    pub(super) fn asks_to_stop(&self, signal: Signal) -> bool {
+        [Signal::TERM, Signal::INT].contains(&signal) || (signal == Signal::QUIT && !self.passes_quit)
     }
 
     /// Also receives the signals that were ignored at start. A server under `nohup` may still handle SIGHUP.
@@ -92,7 +98,7 @@ impl Stop {
         loop {
             let signal = self.next().await;
             let has_terminal_closed = signal == Signal::HUP && self.had_terminal && !has_terminal();
-            if !self.has_program || asks_to_stop(signal) || has_terminal_closed {
+            if !self.has_program || self.asks_to_stop(signal) || has_terminal_closed {
                 return signal;
             }
         }

@@ -14,8 +14,8 @@ spec:
       containers:
         - name: web
           image: python:3.13-alpine
-          command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", "--check=http://$(POD_IP):8080/", --,
-                    /conclave/conclavectl, service, register, web, "$(POD_IP):8080", "--check=http://$(POD_IP):8080/", --drain=0s, --]
+          command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", --,
+                    /conclave/conclavectl, service, register, web, ":8080", --check=/, --interval=2s, --]
           args: [python3, -m, http.server, "--bind=$(POD_IP)", "8080"]
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           readinessProbe: {httpGet: {path: /, port: 8081}}
@@ -24,6 +24,7 @@ spec:
             - {name: CONCLAVECTL_ENDPOINTS, value: "https://orders.shop.svc:2379"}
             - {name: CONCLAVECTL_CACERT, value: /run/conclave/ca.crt}
             - {name: CONCLAVECTL_TOKEN_FILE, value: /run/conclave/token}
+            - {name: CONCLAVECTL_ADVERTISE_HOST, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
           # The token and the CA are renewed, so do not mount them with subPath.
           volumeMounts: [{name: conclave-tools, mountPath: /conclave}, {name: conclave-login, mountPath: /run/conclave}]
       initContainers:

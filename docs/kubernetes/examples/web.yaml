@@ -32,10 +32,9 @@ spec:
       containers:
         - name: web
           image: python:3.13-alpine
-          command: [/conclave/conclavectl, lock, web-leader, # +
-                    "--ready-url=http://0.0.0.0:8081", "--check=http://$(POD_IP):8080/", --, # +
-                    /conclave/conclavectl, service, register, web, "$(POD_IP):8080", # +
-                    "--check=http://$(POD_IP):8080/", --drain=0s, --] # +
+          command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", --, # +
+                    /conclave/conclavectl, service, register, web, ":8080", --check=/, --interval=2s, --] # +
+          env: [{name: CONCLAVECTL_ADVERTISE_HOST, valueFrom: {fieldRef: {fieldPath: status.podIP}}}] # +
           args: [python3, -m, http.server, "--bind=$(POD_IP)", "8080"]
           readinessProbe: # + probe
             httpGet: # + probe

@@ -3,6 +3,7 @@
 mod checks;
 mod daemons;
 mod everyday;
+mod nested;
 mod passwords;
 mod pods;
 

@@ -65,7 +65,8 @@ pub(super) async fn run(globals: &Globals, command: Recipe) -> Result<(), Failur
         Recipe::Ring(command) => ring::run(&context, command).await,
         Recipe::Flag(command) => flag::run(&context, command).await,
         Recipe::Cron { name, schedule: None, .. } => show_last_run(&context, &name).await,
-        Recipe::Cron { name, schedule: Some(schedule), program } => {
+        Recipe::Cron { name, schedule: Some(schedule), time_limit, mut program } => {
+            program.supervision.time_limit = time_limit.filter(|limit| !limit.is_zero());
             running::cron(&context, &name, schedule, &program).await
         }
         Recipe::Throttle { name, permits, per_ms, burst, now } => {
@@ -93,8 +94,10 @@ async fn show_last_run(context: &RecipeContext, name: &str) -> Result<(), Failur
         (false, true) => "running",
         (false, false) => "interrupted",
     };
-    let time = DateTime::from_timestamp(run.time_s, 0).map(|time| time.to_rfc3339_opts(SecondsFormat::Secs, true));
-    show!(context, last_run = time, state = state, result = run.result, host = run.host)
+    let format =
+        |time_s| DateTime::from_timestamp(time_s, 0).map(|time| time.to_rfc3339_opts(SecondsFormat::Secs, true));
+    let blocks = run.blocked_time_s.and_then(format);
+    show!(context, last_run = format(run.time_s), state = state, blocks = blocks, result = run.result, host = run.host)
 }
 
 /// Prints each shard's number and, if it has an owner, that owner's name and fencing token.

@@ -12,11 +12,11 @@ use std::{
     os::unix::fs::FileExt,
     process::Command,
     slice,
-    time::Duration,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use conclave_client::{
-    Backoff, Error, Schedule, Scheduler,
+    Backoff, Error, Run, Schedule, Scheduler,
     queue::{Claim, Queue},
 };
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -211,30 +211,50 @@ pub(super) async fn cron(
                 warn(format_args!("the run of {time_s} was interrupted"));
             }
 
-            let prepare = |command: &mut Command| {
-                command.env("CONCLAVE_CRON_TIME", run.time_s.to_string());
-                command.env("CONCLAVE_CRON_TOKEN", run.office.token().to_string());
-            };
-            // `run.office` is this process's leadership of the schedule, held in the same way as a shard. Losing the
-            // leadership stops the program.
-            let ended = supervise(
-                holder,
-                name.as_bytes(),
-                &Holding::Shard(&run.office),
-                &program.words,
-                program.supervision,
-                prepare,
-                pending(),
-            )
-            .await?;
-            let failure = check_status(ended).err();
+            let failure = run_once(holder, name, &run, program).await?;
             if let Some(failure) = &failure {
-                warn(format_args!("the run of {} failed: {}", run.time_s, failure.text()));
+                warn(format_args!("the run of {} failed: {failure}", run.time_s));
             }
             let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-            run.done_with(failure.as_ref().map_or("ok", Failure::text), host.trim_end()).await?;
+            run.done_with(failure.as_deref().unwrap_or("ok"), host.trim_end()).await?;
         }
         Ok(())
     })
     .await
+}
+
+/// Runs the program for one scheduled time. Returns the reason if it failed.
+async fn run_once(holder: &mut Holder, name: &str, run: &Run, program: &Program) -> Result<Option<String>, Failure> {
+    let mut started = None;
+    let prepare = |command: &mut Command| {
+        started = Some(Instant::now());
+        command.env("CONCLAVE_CRON_TIME", run.time_s.to_string());
+        command.env("CONCLAVE_CRON_TOKEN", run.office.token().to_string());
+    };
+    // `run.office` is this process's leadership of the schedule, held in the same way as a shard. Losing the
+    // leadership stops the program.
+    let holding = Holding::Shard(&run.office);
+    let ended = tokio::select! {
+        ended = supervise(holder, name.as_bytes(), &holding, &program.words, program.supervision, prepare, pending()) => ended?,
+        never = report_blocking(run) => match never {},
+    };
+
+    let exceeded = program.supervision.time_limit.filter(|limit| started.is_some_and(|at| at.elapsed() >= *limit));
+    Ok(check_status(ended).err().map(|failure| match exceeded {
+        Some(limit) => format!("stopped at its time limit of {limit:?}"),
+        None => failure.text().to_owned(),
+    }))
+}
+
+/// Warns once when the next run is due. Never completes; the caller drops it when the program has ended.
+async fn report_blocking(run: &Run) -> Infallible {
+    if let Some(next_time_s) = run.next_time_s {
+        let due = UNIX_EPOCH + Duration::from_secs(next_time_s.unsigned_abs());
+        tokio::time::sleep(due.duration_since(SystemTime::now()).unwrap_or_default()).await;
+        warn(format_args!(
+            "the run of {} has not ended, and blocks the run of {next_time_s}; --time-limit stops a run that hangs",
+            run.time_s
+        ));
+    }
+    pending().await
 }

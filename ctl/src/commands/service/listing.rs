@@ -101,6 +101,6 @@ impl<'a> Listing<'a> {
 
     /// Returns how much longer callers may use the withdrawn record.
     pub(super) fn remaining_drain(&self) -> Duration {
-        self.withdrawn_at.map_or(Duration::ZERO, |at| self.args.program.drain.saturating_sub(at.elapsed()))
+        self.withdrawn_at.map_or(Duration::ZERO, |at| self.args.program.drain().saturating_sub(at.elapsed()))
     }
 }

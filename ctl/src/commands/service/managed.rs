@@ -25,7 +25,7 @@ pub(super) fn instance(client: &Client, name: &InstanceName) -> ManagedInstance 
 fn checks(args: &ServiceInstance) -> Vec<InstanceCheck> {
     // An explicit 0 means "never remove the instance". `None` would select the server's default of 72 hours.
     let deregister_after_ms = Some(args.remove_after.filter(|after| !after.is_zero()).map_or(0, millis));
-    let probe = args.check.as_ref().map(|target| InstanceCheck { deregister_after_ms, ..args.probing.define(target) });
+    let probe = args.network_check().map(|target| InstanceCheck { deregister_after_ms, ..args.probing.define(target) });
     let ttl = args.managed.ttl.map(|ttl| InstanceCheck {
         ttl_ms: millis(ttl),
         status: Health::Passing.into(),

@@ -18,7 +18,7 @@ use conclave_client::{Client, DiscoveredInstance, Discovery, Error, Record};
 use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
 
-use super::{Invocation, program_check::ProgramCheck, session::Stop};
+use super::{Invocation, program_check::ProgramCheck, readiness::InstanceReadiness, session::Stop};
 use crate::{
     cli::{Globals, Service, ServiceInstance},
     client::{Config, Fault},
@@ -181,11 +181,11 @@ async fn register(
     if args.has_program() {
         let absence = absence::Reporter::new(client, &args, &instance.record);
         let listing = listing::Listing::new(config, client, &args, &instance.record, &absence);
-        let outcome = serving::run(&args, listing, program_check(&args)?, stop).await;
+        let outcome = serving::run(client, &args, listing, program_check(&args)?, stop).await;
         absence.end().await;
         return outcome;
     }
-    if let Some(check) = &args.check {
+    if let Some(check) = args.network_check() {
         managed::check_target(client, &args).await?;
         let withdraw_after = args.withdraw_after.unwrap_or(DEFAULT_WITHDRAW_AFTER);
         let registered = client
@@ -200,10 +200,13 @@ async fn register(
     }
 
     // Without a check, the instance stays registered only while this process runs.
+    let readiness = InstanceReadiness::new(args.ready_url.as_ref()).await?;
     let registration = listing::begin(client, &args, &instance.record).await.map_err(Fault::from)?;
+    readiness.pass();
     show("+", &instance, is_json)?;
     library_log::show()?;
     stop.requested().await;
+    readiness.fail();
     registration.leave().await;
     Ok(())
 }

@@ -4,8 +4,14 @@
 //! a check, it is registered only while that passes. Unlike a lock, a registration excludes nobody, so the program keeps
 //! running through a failed check and through any outage of the cluster.
 
-use std::{io, process::ExitStatus, time::Duration};
+use std::{
+    env, io,
+    process::{Command, ExitStatus},
+    time::Duration,
+};
 
+use conclave_client::{Client, Discovery};
+use conclave_net::systemd;
 use reqwest::Url;
 use rustix::process::Signal;
 use tokio::{
@@ -16,7 +22,7 @@ use tokio::{
 use super::listing::Listing;
 use crate::{
     cli::ServiceInstance,
-    commands::{program, program_check::ProgramCheck},
+    commands::{nested, program, program_check::ProgramCheck, readiness::InstanceReadiness},
     failure::Failure,
     print::{notice, notices, warn},
     supervisor::{Event, Running, Stop},
@@ -26,16 +32,21 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time after which a program that does not listen yet is reported.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
+/// The time after which a program that does not stop is reported.
+const STOP_WARNING_DELAY: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(
+    client: &Client,
     args: &ServiceInstance,
     mut listing: Listing<'_>,
     check: Option<ProgramCheck>,
-    mut signals: Stop,
+    signals: Stop,
 ) -> Result<(), Failure> {
     let options = &args.program;
+    let mut signals = signals.passing_quit(options.pass_quit || nested::lock_passes_quit());
+    let readiness = InstanceReadiness::new(args.ready_url.as_ref()).await?;
     notices::write_in_background()?;
-    let mut running = program::start(&options.words, options.supervision, /* deadline */ None, |_| {})?;
+    let mut running = program::start(&options.words, options.supervision, /* deadline */ None, hide_systemd)?;
     signals.receive_ignored()?;
     // If the cluster refuses the instance, there must be a program to stop.
     running.tree.started().await;
@@ -45,7 +56,7 @@ pub(super) async fn run(
     let event = tokio::select! {
         event = serve(&mut running, &mut signals) => event,
         // After a success, the pattern does not match, so only `serve` continues.
-        Err(failure) = publish(args, &mut listing, check.as_ref()) => {
+        Err(failure) = publish(args, &mut listing, &readiness, check.as_ref()) => {
             refusal = Some(failure);
             Some(Event::StopSignal(Signal::TERM))
         }
@@ -56,9 +67,10 @@ pub(super) async fn run(
         }
     };
 
+    readiness.fail();
     listing.withdraw().await;
-    if matches!(event, Some(Event::StopSignal(_))) {
-        let _ = timeout(listing.remaining_drain(), running.tree.wait()).await;
+    if matches!(event, Some(Event::StopSignal(_))) && !listing.remaining_drain().is_zero() {
+        let _ = timeout(listing.remaining_drain(), drain(client, args, &mut running)).await;
     }
 
     let ended = finish(&mut running, &mut signals, event).await;
@@ -66,6 +78,29 @@ pub(super) async fn run(
         Some(failure) => Err(failure),
         None => program::exit_like(ended.map_err(|error| program::cannot_run(&options.words, &error))?),
     }
+}
+
+/// Keeps the program from telling systemd that it is ready before it is listed. One that must answer systemd's watchdog
+/// still needs the socket.
+fn hide_systemd(command: &mut Command) {
+    if env::var_os("WATCHDOG_USEC").is_none() {
+        command.env_remove(systemd::SOCKET_VARIABLE);
+    }
+}
+
+/// Lets the program serve until it exits. Returns at once if the drain would only delay a leader's successor.
+async fn drain(client: &Client, args: &ServiceInstance, running: &mut Running) {
+    if nested::is_under_lock() && args.program.drain.is_none() && !has_other_instance(client, args).await {
+        return notice("Stopping without a drain, because callers have no other instance");
+    }
+    let _ = running.tree.wait().await;
+}
+
+async fn has_other_instance(client: &Client, args: &ServiceInstance) -> bool {
+    // A leader is usually alone, so assume that if this user may not read the service.
+    let Ok(service) = Discovery::begin(client, &args.service).await else { return false };
+    let (instances, _) = service.instances();
+    instances.iter().any(|other| other.record.healthy && other.record.address != args.address)
 }
 
 /// Waits until the instance must leave discovery. Returns `None` if the program has failed and left processes behind.
@@ -82,11 +117,18 @@ async fn serve(running: &mut Running, signals: &mut Stop) -> Option<Event> {
 
 /// Handles `event` and the later ones, until the run is over.
 async fn finish(running: &mut Running, signals: &mut Stop, mut event: Option<Event>) -> io::Result<ExitStatus> {
+    let mut warn_at = Some(Instant::now() + STOP_WARNING_DELAY);
     loop {
         match event {
             Some(Event::StopSignal(signal)) => running.forward(signal),
             Some(Event::Ended(ended)) => return ended,
             None => {}
+        }
+        if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
+            warn(format_args!(
+                "the program has not stopped; waiting for it, while its instance stays withdrawn. --kill-after limits \
+                 the wait, and --pass-quit keeps a program listed that continues after SIGQUIT"
+            ));
         }
         event = running.step(signals).await;
     }
@@ -96,22 +138,24 @@ async fn finish(running: &mut Running, signals: &mut Stop, mut event: Option<Eve
 async fn publish(
     args: &ServiceInstance,
     listing: &mut Listing<'_>,
+    readiness: &InstanceReadiness,
     check: Option<&ProgramCheck>,
 ) -> Result<(), Failure> {
     if !args.program.no_wait {
         wait_until_listening(&args.address).await;
     }
-    let Some(check) = check else { return listing.publish().await };
+    let Some(check) = check else { return listing.publish().await.map(|()| readiness.pass()) };
 
     check.first_pass().await;
     loop {
         // The probes continue during an outage, so that a program that fails meanwhile is not published afterwards.
         let reason = tokio::select! {
             reason = check.failure() => reason,
-            Err(refusal) = listing.publish() => return Err(refusal),
+            Err(refusal) = async { listing.publish().await.map(|()| readiness.pass()) } => return Err(refusal),
         };
 
         warn(format_args!("the health check failed: {reason}; the instance is withdrawn until it passes"));
+        readiness.fail();
         listing.absence.failed();
         listing.withdraw().await;
         check.recovery().await;

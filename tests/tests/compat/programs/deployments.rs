@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    os::unix::{fs::PermissionsExt, process::ExitStatusExt},
+    os::unix::{fs::PermissionsExt, net::UnixDatagram, process::ExitStatusExt},
 };
 
 use anyhow::{Context, Result, ensure};
@@ -14,10 +14,17 @@ use super::{
     web_servers::{GUNICORN, NGINX},
 };
 
-/// Returns the page's code block in this language.
+/// Returns the page's first code block in this language.
 fn example(machine: &Machine, language: &str) -> Result<String> {
+    example_with(machine, language, "")
+}
+
+fn example_with(machine: &Machine, language: &str, text: &str) -> Result<String> {
     let page = fs::read_to_string(root().join("docs/deployments.md"))?;
-    let block = page.split("```").find_map(|block| block.strip_prefix(language)?.strip_prefix('\n'));
+    let block = page
+        .split("```")
+        .filter(|block| block.contains(text))
+        .find_map(|block| block.strip_prefix(language)?.strip_prefix('\n'));
     Ok(block
         .context("no such example")?
         .replace("127.0.0.1:8000", "10.0.0.7:8000")
@@ -72,6 +79,28 @@ async fn the_unit_reloads_stops_and_hands_over() -> Result<()> {
     leader.signal(Signal::TERM)?;
     assert_eq!(leader.code().await?, 0);
     next.wait_for("working", 1).await
+}
+
+#[tokio::test]
+async fn the_services_unit_has_started_only_once_it_is_listed() -> Result<()> {
+    let machine = Machine::new().await?;
+    let (host, port) = (machine.address.ip(), machine.address.port());
+    install(&machine, "web")?;
+    fs::write(machine.path("web"), format!("#!/bin/sh\nexec python3 -m http.server --bind {host} {port}"))?;
+    let systemd = UnixDatagram::bind(machine.path("notify"))?;
+    systemd.set_nonblocking(true)?;
+
+    let unit = example_with(&machine, "ini", "Type=notify\n")?;
+    let unit = unit.replace("=10.0.0.7", &format!("={host}")).replace(" :8000", &format!(" :{port}"));
+    let (variables, command) = (setting(&unit, "Environment=")?, setting(&unit, "ExecStart=")?);
+    let service = machine.start(&format!("exec env NOTIFY_SOCKET=$PWD/notify {variables} {command}"))?;
+    service.wait_for("GET /health HTTP/1.1\" 404", 1).await?;
+    ensure!(systemd.recv(&mut [0; 64]).is_err(), "a program that only listens is ready");
+
+    fs::write(machine.path("health"), "")?;
+    eventually("READY=1", async || Ok(systemd.recv(&mut [0; 64])?)).await?;
+    assert_eq!(machine.count_keys("web/").await?, 1);
+    Ok(())
 }
 
 #[tokio::test]

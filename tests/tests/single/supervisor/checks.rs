@@ -38,7 +38,7 @@ impl WebServer {
 }
 
 impl Running {
-    fn set_healthy(&self, is_healthy: bool) -> Result<()> {
+    pub(super) fn set_healthy(&self, is_healthy: bool) -> Result<()> {
         let file = self.dir.path().join("health");
         Ok(if is_healthy { fs::write(file, "") } else { fs::remove_file(file) }?)
     }
@@ -211,6 +211,14 @@ async fn a_wrong_check_is_refused_before_the_program_starts() -> Result<()> {
         ("lock job --check=tcp://127.0.0.1 -- touch ran", "is not of the form HOST:PORT"),
         ("lock job --check=tcp://127.0.0.1:1 --interval=1ms -- touch ran", "interval"),
         ("lock job --interval=1s -- touch ran", "--check"),
+        ("lock job --start-period=1s -- touch ran", "--check"),
+        ("lock job --check=/health -- touch ran", "give a URL"),
+        ("lock job --check=exec: -- touch ran", "a command must follow"),
+        ("lock job --check=http://127.0.0.1:1 --check-tls-name=web.test -- touch ran", "over HTTPS"),
+        ("service register web :8080 -- touch ran", "CONCLAVECTL_ADVERTISE_HOST"),
+        ("service register web unix:///run/web --check=/health -- touch ran", "can be a path only"),
+        ("service register web 127.0.0.1:1 --check=exec:true", "need a program"),
+        ("service register web 127.0.0.1:1 --detach --ready-url=http://127.0.0.1:1", "ends with this command"),
         ("service register web 127.0.0.1:1 --check=http:// -- touch ran", "not a URL"),
         ("service register web 127.0.0.1:1 --check=tcp://127.0.0.1:1 --ttl=5s -- touch ran", "--session-ttl"),
         ("service register web 127.0.0.1:1 --check=tcp://127.0.0.1:1 --remove-after=5s -- touch ran", "--interval"),
@@ -264,5 +272,57 @@ async fn an_instance_outlives_a_silent_connection_for_its_session_ttl() -> Resul
     wait_for_keys(&client, "db/", 0).await?;
     delay(Duration::from_secs(15), "the member and the client give up on a silent connection in this time").await;
     assert_eq!(record_revision(&client).await?, created);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_command_checks_a_program_without_a_port() -> Result<()> {
+    let (server, ..) = start().await?;
+    let fails = "--check=exec:test -e passed && exit 3; touch passed";
+    let mut leader = Running::start(&server, &["lock", "fails", fails, QUICKLY, "--check-timeout=30s"], "sleep 600")?;
+    assert_eq!(leader.exit_code()?, Some(75));
+    leader.wait_for_log("the command failed: exit status 3").await?;
+
+    let hangs = "--check=exec:sleep 600 & echo $! > pid; wait";
+    let args = ["service", "register", "web", "127.0.0.1:1", "--no-wait", hangs, "--check-timeout=1s"];
+    let service = Running::start(&server, &args, "sleep 600")?;
+    let first = service.program().await?;
+    service.wait_for_log("the command did not end within 1000 ms").await?;
+    eventually("the end of the check's processes", async || (!exists(first)).then_some(()).context("running")).await
+}
+
+#[tokio::test]
+async fn an_https_program_is_checked_at_its_own_address() -> Result<()> {
+    // Its page is a redirect to a host that refuses connections.
+    const PROGRAM: &str = "import http.server, ssl, sys
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(302)
+        self.send_header('Location', 'http://127.0.0.2:1/login')
+        self.end_headers()
+server = http.server.HTTPServer((sys.argv[1], int(sys.argv[2])), Handler)
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain(sys.argv[3])
+server.socket = context.wrap_socket(server.socket, server_side=True)
+server.serve_forever()";
+
+    let (server, ..) = start().await?;
+    let identity = rcgen::generate_simple_self_signed(["web.test".to_owned()])?;
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(&file, identity.cert.pem() + &identity.signing_key.serialize_pem())?;
+    let pem = file.path().display();
+
+    for (flag, expected) in [
+        ("", "Registered"),
+        ("--check-tls-name=web.test", "Registered"),
+        ("--check-tls-name=other.test", "TLS certificate is untrusted"),
+    ] {
+        let (host, port) = free_ports().map(|(address, _)| (address.ip(), address.port()))?;
+        let line = format!(
+            "SSL_CERT_FILE={pem} exec $CTL service register web https://{host}:{port} --check=/ {flag} -- \
+             python3 -c \"{PROGRAM}\" {host} {port} {pem}"
+        );
+        Running::shell(&server, &line)?.wait_for_log(expected).await?;
+    }
     Ok(())
 }

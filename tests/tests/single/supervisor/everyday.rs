@@ -154,6 +154,29 @@ async fn cron_survives_a_reload_and_shows_its_last_run() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_run_that_blocks_the_next_is_reported() -> Result<()> {
+    let (server, _, ctl) = start().await?;
+    let mut worker = Running::start(&server, &["cron", "c", "* * * * * *", "--count=1", "--time-limit=1h"], SERVER)?;
+    worker.wait_for_log("has not ended, and blocks the run of").await?;
+    ensure!(ctl.succeed(["cron", "c"], "")?.contains("state=running blocks=2"));
+
+    worker.finish()?;
+    assert_eq!(worker.exit_code()?, Some(0));
+    ensure!(ctl.succeed(["cron", "c"], "")?.contains("state=done result=\"exit status 3\""));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_schedule_continues_after_a_run_reaches_its_time_limit() -> Result<()> {
+    let (server, _, ctl) = start().await?;
+    let args = ["cron", "c", "* * * * * *", "--count=2", "--time-limit=300ms"];
+    let mut worker = Running::start(&server, &args, "trap 'exit 0' TERM; sleep 600 & wait")?;
+    assert_eq!(worker.exit_code()?, Some(0));
+    ensure!(ctl.succeed(["cron", "c"], "")?.contains("state=done result=\"stopped at its time limit of 300ms\""));
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_program_is_registered_from_listening_until_its_exit() -> Result<()> {
     let (server, client, ctl) = start().await?;
     let address = free_ports()?.0.to_string();

@@ -27,7 +27,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 /// Enough to start a few commands on a busy machine.
 const SHORT_LIFE: Duration = Duration::from_secs(15);
 
-async fn await_probe(address: SocketAddr, expected: u16) -> Result<()> {
+pub(super) async fn await_probe(address: SocketAddr, expected: u16) -> Result<()> {
     eventually("the probe's status", async || {
         let (status, text) = get(address, "/")?;
         ensure!(status == expected, "{status} {text}");
