@@ -22,7 +22,8 @@ impl Client {
     ///
     /// `work` is dropped before another candidate can lead, and the candidate rejoins after any outage. When `work`
     /// succeeds, this resigns and returns its result. Work that blocks or hangs keeps the leadership. A crashed leader is
-    /// replaced after 5 s, and a silent one within 10 s; [`Client::leader_latch`] takes other times.
+    /// replaced after 5 s, and a silent one within 11 s, or about 12.5 s if its machine also ran the cluster's leader.
+    /// [`Client::leader_latch`] takes other times.
     ///
     /// # Errors
     /// Same as [`LeaderLatch::run`].
