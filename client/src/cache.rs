@@ -55,6 +55,8 @@ struct Shared {
     client: Client,
     keys: Keys,
     max_bytes: usize,
+    /// Whether the cache stops when its watch is interrupted, instead of resuming it.
+    stops_on_disconnect: bool,
     data: Mutex<CachedData>,
     /// Signalled when the revision advances or the cache fails.
     changed: watch::Sender<()>,
@@ -134,6 +136,22 @@ impl Cache {
     /// # Errors
     /// [`Error::TooLarge`], or any request error.
     pub async fn fill(client: &Client, keys: Keys, options: CacheOptions) -> Result<Self, Error> {
+        Self::start(client, keys, options, /* stops_on_disconnect */ false).await
+    }
+
+    /// Like [`fill`](Self::fill), but the cache stops at the first interruption of its watch. For `conclavectl follow`,
+    /// which reports outages, and must notice even a restore that a resumed watch cannot detect.
+    #[doc(hidden)]
+    pub async fn fill_until_disconnected(client: &Client, keys: Keys, options: CacheOptions) -> Result<Self, Error> {
+        Self::start(client, keys, options, /* stops_on_disconnect */ true).await
+    }
+
+    async fn start(
+        client: &Client,
+        keys: Keys,
+        options: CacheOptions,
+        stops_on_disconnect: bool,
+    ) -> Result<Self, Error> {
         let listing = client.list_within(&keys, options.max_bytes).await?;
         let mut data = CachedData::default();
         data.replace(listing);
@@ -141,6 +159,7 @@ impl Cache {
             client: client.clone(),
             keys,
             max_bytes: options.max_bytes,
+            stops_on_disconnect,
             data: Mutex::new(data),
             changed: watch::Sender::new(()),
             awaited_revision: watch::Sender::new(0),
@@ -251,7 +270,7 @@ impl Cache {
     pub fn subscribe(&self) -> ChangeListener {
         let mut changed = self.shared.changed.subscribe();
         changed.mark_unchanged();
-        ChangeListener { cache: self.clone(), changed, seen: locked(&self.shared.data).generation }
+        ChangeListener { cache: self.clone(), changed, seen: locked(&self.shared.data).generation, position: None }
     }
 }
 
@@ -261,11 +280,40 @@ pub struct ChangeListener {
     changed: watch::Receiver<()>,
     /// The generation that was last reported.
     seen: i64,
+    /// The cache's position at the last call of `take_update`.
+    position: Option<usize>,
+}
+
+/// Brings a copy of a [`Cache`] to the cache's revision.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct CacheUpdate {
+    /// Keys with their current values. A deleted key has none.
+    pub entries: BTreeMap<Bytes, Option<Bytes>>,
+    /// Whether `entries` has all keys, so that every other key is deleted.
+    pub is_complete: bool,
+    pub revision: i64,
 }
 
 debug_fields!(ChangeListener { cache: cache });
 
 impl ChangeListener {
+    /// Returns the keys that were written since the previous call, or all keys if those are not known.
+    #[doc(hidden)]
+    pub fn take_update(&mut self) -> CacheUpdate {
+        let data = locked(&self.cache.shared.data);
+        self.seen = data.generation;
+        let written = self.position.replace(data.position()).and_then(|position| data.written_since(position));
+
+        let is_complete = written.is_none();
+        let entry = |key: &Bytes| (key.clone(), data.kvs.get(key).map(|kv| kv.value.clone()));
+        let entries = match written {
+            Some(keys) => keys.map(entry).collect(),
+            None => data.kvs.keys().map(entry).collect(),
+        };
+        CacheUpdate { entries, is_complete, revision: data.revision }
+    }
+
     /// Waits until a key has changed since the previous call.
     ///
     /// # Errors
@@ -294,6 +342,9 @@ impl Shared {
         loop {
             let next_revision = locked(&self.data).revision + 1;
             let mut watcher = self.client.watch(self.keys.clone(), next_revision).detect_restore_since_listing();
+            if self.stops_on_disconnect {
+                watcher = watcher.fail_on_disconnect();
+            }
             loop {
                 match self.next_changes(&mut watcher).await {
                     Ok(changes) => {
@@ -303,6 +354,7 @@ impl Shared {
                             return Error::TooLarge { max_bytes: self.max_bytes };
                         }
                     }
+                    Err(error) if self.stops_on_disconnect => return error,
                     // After the reload, the outer loop starts a watch at the new revision.
                     Err(Error::Compacted) => match self.reload().await {
                         Ok(()) => break,

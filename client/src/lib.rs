@@ -120,7 +120,7 @@ pub use serde_json;
 pub use tonic::{self, Code};
 
 pub use barrier::Barrier;
-pub use cache::{Cache, CacheOptions, ChangeListener};
+pub use cache::{Cache, CacheOptions, CacheUpdate, ChangeListener};
 pub use config::{Config, ConfigOptions, Version};
 pub use counter::Counter;
 pub use dial::TransportOptions;

@@ -28,6 +28,7 @@ mod concurrency;
 pub(crate) mod consul;
 mod context;
 mod conversion;
+mod follow;
 mod import_export;
 mod kv;
 mod measure;
@@ -61,6 +62,7 @@ pub(crate) use cluster::{
 pub(crate) use concurrency::{Elect, Lock, Locks};
 pub(crate) use context::Context;
 pub(crate) use conversion::{Conversion, EtcdDirs};
+pub(crate) use follow::Follow;
 pub(crate) use globals::{DEFAULT_ENDPOINT, FlagSource, GLOBAL, Globals};
 pub(crate) use import_export::{Export, Import};
 pub(crate) use kv::{Compaction, Del, Get, Lease, Put, Txn, TxnLine, TxnRequest, Watch, WatchLine};
@@ -122,6 +124,8 @@ pub(crate) enum Command {
     Txn(Txn),
     /// Follow the changes of a key or a range of keys
     Watch(Watch),
+    /// Keep a directory equal to a prefix, and run a command after each change
+    Follow(Follow),
     /// Mirror keys to another cluster, resuming after interruptions
     Mirror(Mirror),
     /// Mirror keys to another cluster, as etcdctl does

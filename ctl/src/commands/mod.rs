@@ -14,6 +14,7 @@
 mod words;
 
 mod del;
+mod follow;
 mod get;
 mod put;
 mod quota;
@@ -111,6 +112,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Edit(args) => edit::run(globals, args).await,
         Command::Txn(args) => txn::run(globals, &args).await,
         Command::Watch(args) => watch::run(globals, args).await,
+        Command::Follow(args) => follow::run(globals, args).await,
         Command::Mirror(args) => mirror::run(globals, args).await,
         Command::MakeMirror(args) => mirror::run_make_mirror(globals, args).await,
         Command::Compaction(args) => compaction::run(globals, &args).await,

@@ -56,7 +56,16 @@ pub(crate) const UNDER_LOCK: &str = "CONCLAVE_UNDER_LOCK";
 /// If this process ends first, the program and its descendants get SIGTERM and then SIGKILL. Processes that remain after
 /// the program has exited, such as a key agent or a restarted service, keep running.
 pub(crate) fn run(words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io::Result<Output> {
-    let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_PROGRAM, words, /* deadline */ None, prepare)?;
+    run_until(words, /* deadline */ None, prepare)
+}
+
+/// Like [`run`], but also ends the program and its descendants at `deadline`. The status is then that of SIGKILL.
+pub(crate) fn run_until(
+    words: &[OsString],
+    deadline: Option<Instant>,
+    prepare: impl FnOnce(&mut Command),
+) -> io::Result<Output> {
+    let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_PROGRAM, words, deadline, prepare)?;
     let output = watchdog.wait_with_output()?;
     Ok(Output { status: exit_status(output.status, &report)?, ..output })
 }

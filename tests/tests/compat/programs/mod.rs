@@ -1,6 +1,7 @@
 //! Real programs behave under `conclavectl` as they do alone and under tini.
 
 mod deployments;
+mod follow;
 mod signals;
 mod web_servers;
 

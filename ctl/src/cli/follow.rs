@@ -1,0 +1,48 @@
+//! The arguments of `follow`.
+
+use std::{ffi::OsString, path::PathBuf, time::Duration};
+
+use clap::Args;
+
+use super::value;
+
+/// `follow`
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:
+  conclavectl follow /app/ --dir=/etc/app -- systemctl reload app
+  conclavectl follow /app/ --dir=/etc/app --once       write the files and exit, as in an init container
+  conclavectl follow /app/ -- ./reload.sh              write no files
+
+The command runs at the start and after each batch of changes, at most once a second. All files are then of the revision
+in CONCLAVE_FOLLOW_REVISION, and none changes until the command ends. A failed command is retried.
+
+The files stay as they are during an outage, and while the prefix is empty. Files that `follow` did not write are never
+changed. It lists its own in DIR/.conclave-follow.")]
+pub(crate) struct Follow {
+    /// The prefix, which must end in /
+    pub(crate) prefix: OsString,
+    /// Keep one file for each key in this directory, which is created if necessary
+    #[arg(long, value_name = "DIR")]
+    pub(crate) dir: Option<PathBuf>,
+    /// Permissions of the files, in octal; 0644 lets every user read them
+    #[arg(long, default_value = "0600", value_parser = mode, requires = "dir")]
+    pub(crate) mode: u32,
+    /// Write the files and run the command once, and fail instead of retrying
+    #[arg(long)]
+    pub(crate) once: bool,
+    /// Treat an empty prefix like any other state: remove the files and run the command
+    #[arg(long)]
+    pub(crate) allow_empty: bool,
+    /// Time after which the command is stopped and counts as failed; 0 means no limit
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = value::duration, requires = "command")]
+    pub(crate) timeout: Duration,
+    /// The command and its arguments
+    #[arg(value_name = "COMMAND", last = true)]
+    pub(crate) command: Vec<OsString>,
+}
+
+fn mode(text: &str) -> Result<u32, &'static str> {
+    let mode = u32::from_str_radix(text, 8).ok().filter(|mode| (0o400..=0o777).contains(mode));
+    mode.ok_or("expected octal permissions that let the owner read, such as 0640")
+}

@@ -1,0 +1,109 @@
+//! Delivers the keys of a prefix, through any failure.
+//!
+//! After each interruption, the prefix is read again. That covers compactions and restores alike.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use conclave_client::{Backoff, Cache, CacheOptions, CacheUpdate, ChangeListener, Client, Error, Keys};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::spawn_local,
+    time::Instant,
+};
+
+use crate::{
+    client::Config,
+    failure::Failure,
+    print::{notice, quote, warn},
+};
+
+/// The limit on the total size of the keys and values, which are all in memory.
+const MAX_BYTES: usize = 1 << 30;
+/// How often a lasting failure is reported.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Reads the prefix and starts to watch it.
+pub(super) async fn subscribe(client: &Client, prefix: &Bytes) -> Result<ChangeListener, Error> {
+    let options = CacheOptions { max_bytes: MAX_BYTES };
+    Ok(Cache::fill_until_disconnected(client, Keys::prefix(prefix.clone()), options).await?.subscribe())
+}
+
+/// A listener, and the way to tell the connecting task why it has stopped.
+type Subscription = (ChangeListener, oneshot::Sender<Error>);
+
+pub(super) struct Source {
+    current: Option<Subscription>,
+    subscriptions: mpsc::Receiver<Subscription>,
+}
+
+impl Source {
+    pub(super) fn new(config: Config, prefix: Bytes) -> Self {
+        let (sender, subscriptions) = mpsc::channel(1);
+        // In a task, an attempt cannot time out merely because the command is running.
+        spawn_local(keep_subscribed(config, prefix, sender));
+        Self { current: None, subscriptions }
+    }
+
+    /// Waits for a change, and returns all changes since the previous call. Cancel safe.
+    pub(super) async fn next(&mut self) -> CacheUpdate {
+        if let Some((changes, _)) = &mut self.current {
+            let Err(error) = changes.next().await else { return changes.take_update() };
+            if let Some((_, stopped)) = self.current.take() {
+                let _ = stopped.send(error);
+            }
+        }
+        match self.subscriptions.recv().await {
+            Some(subscription) => self.current.insert(subscription).0.take_update(),
+            None => unreachable!("the connecting task runs for as long as the receiver exists"),
+        }
+    }
+}
+
+async fn keep_subscribed(config: Config, prefix: Bytes, subscriptions: mpsc::Sender<Subscription>) {
+    let mut client = None;
+    let mut backoff = Backoff::default();
+    let mut reported: Option<(String, Instant)> = None;
+    loop {
+        let error = match attempt(&config, &mut client, &prefix).await {
+            Ok(changes) => {
+                if reported.take().is_some() {
+                    notice(format_args!("{} can be read again", quote(&prefix)));
+                }
+                let (stopped, reason) = oneshot::channel();
+                let _ = subscriptions.send((changes, stopped)).await;
+                let Ok(error) = reason.await else { return };
+                // A member's restart is no outage, unless the next attempt fails too.
+                Some(error).filter(|error| !error.is_transient() && !matches!(error, Error::Compacted))
+            }
+            Err(error) => Some(error),
+        };
+
+        if let Some(error) = error {
+            // The text of an outage varies with the member that was tried last.
+            let kind = if error.is_transient() { String::new() } else { error.to_string() };
+            if reported.as_ref().is_none_or(|(last, at)| *last != kind || at.elapsed() >= REMINDER_INTERVAL) {
+                let failure = Failure::from(error);
+                let cause = failure.cause.as_ref().map(|cause| format!(" ({cause})")).unwrap_or_default();
+                let prefix = quote(&prefix);
+                warn(format_args!(
+                    "cannot read {prefix}: {}{cause}; keeping the last state and retrying",
+                    failure.text()
+                ));
+                reported = Some((kind, Instant::now()));
+            }
+        }
+        backoff.wait().await;
+    }
+}
+
+/// Keeps a client that works, because it knows which members to avoid. After a failure, a new one logs in afresh.
+async fn attempt(config: &Config, kept: &mut Option<Client>, prefix: &Bytes) -> Result<ChangeListener, Error> {
+    let client = match kept.take() {
+        Some(client) => client,
+        None => config.connect().await?,
+    };
+    let changes = subscribe(&client, prefix).await?;
+    *kept = Some(client);
+    Ok(changes)
+}

@@ -1,0 +1,146 @@
+//! Which files `follow` writes, and which it leaves alone.
+
+use std::{fs, os::unix::fs::MetadataExt, path::Path};
+
+use anyhow::{Result, ensure};
+use conclave_client::Keys;
+
+use super::{Machine, files, read_files, wait_for_files};
+
+const ONCE: &str = "conclavectl follow /app/ --dir=out --once";
+
+#[tokio::test]
+async fn keys_that_cannot_be_files_are_skipped_and_named() -> Result<()> {
+    let machine = Machine::new().await?;
+    let (long, deep) = ("x".repeat(256), "d/".repeat(2_000) + "x");
+    let bad = ["", "../x", "/x", "b//c", "./x", "dir/", "a/b", ".conclave-follow/ledger", &long, &deep];
+    machine.publish(&bad.map(|name| (name, "bad"))).await?;
+    let good = [("a", "1"), (&long[1..], "2"), ("-\x1b[2J\n", "3"), ("empty", "")];
+    machine.publish(&good).await?;
+    machine.publish(&[("\x1b[2J\0", "bad")]).await?;
+    machine.client.put(&b"/app/\xff"[..], "4").await?;
+
+    let output = machine.finish(ONCE, 0).await?;
+    for name in bad.iter().chain(&["\\x1b[2J\\x00"]) {
+        ensure!(output.contains(&format!("skipped the key \"/app/{name}\"")), "{name}: {output}");
+    }
+    ensure!(!output.contains('\x1b') && !machine.path("x").exists());
+    let mut expected = files(&good);
+    expected.insert(vec![0xff], "4".to_owned());
+    assert_eq!(read_files(&machine.path("out"))?, expected);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_file_turns_into_a_directory_and_back() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("a", "1"), ("a/b/c", "2"), ("z", "3")]).await?;
+    let _job = machine.follow("")?;
+    machine.wait_for_files(&[("a", "1"), ("z", "3")]).await?;
+    let untouched = fs::metadata(machine.path("out/z"))?.ino();
+    machine.unpublish("a").await?;
+    machine.wait_for_files(&[("a/b/c", "2"), ("z", "3")]).await?;
+    machine.publish(&[("a", "4")]).await?;
+    machine.wait_for_files(&[("a", "4"), ("z", "3")]).await?;
+    assert_eq!(fs::metadata(machine.path("out/z"))?.ino(), untouched);
+    Ok(())
+}
+
+#[tokio::test]
+async fn other_files_and_links_are_left_alone() -> Result<()> {
+    let machine = Machine::new().await?;
+    let setup = "mkdir -p out/shared outside; printf theirs | tee out/theirs out/shared/theirs outside/file
+        ln -s ../outside out/link; ln -s ../outside/file out/file-link; mkfifo out/pipe";
+    machine.finish(setup, 0).await?;
+    let blocked = ["theirs", "link/file", "link/new", "file-link", "pipe"];
+    machine.publish(&blocked.map(|name| (name, "ours"))).await?;
+    machine.publish(&["shared/ours", "moved/file", "replaced", "reused"].map(|name| (name, "ours"))).await?;
+    let output = machine.finish(ONCE, 0).await?;
+    ensure!(blocked.iter().all(|name| output.contains(&format!("skipped the key \"/app/{name}\""))), "{output}");
+    machine.unpublish("reused").await?;
+    machine.finish(ONCE, 0).await?;
+
+    // Links and another program's file take the places of the follower's own.
+    let swap = "rm -r out/moved out/replaced; ln -s ../outside out/moved; ln -s ../outside/file out/replaced
+        printf theirs > out/reused";
+    machine.finish(swap, 0).await?;
+    machine.publish(&[("replaced", "new")]).await?;
+    machine.unpublish("moved/file").await?;
+    machine.finish(ONCE, 0).await?;
+    machine.client.delete(&Keys::prefix("/app/")).await?;
+    machine.finish(&format!("{ONCE} --allow-empty"), 0).await?;
+
+    let theirs = ["theirs", "shared/theirs", "reused"].map(|name| (name, "theirs"));
+    assert_eq!(read_files(&machine.path("out"))?, files(&theirs));
+    assert_eq!(read_files(&machine.path("outside"))?, files(&[("file", "theirs")]));
+    machine.finish("cd out; test -L link -a -L file-link -a -L moved -a -L replaced -a -p pipe", 0).await.map(drop)
+}
+
+#[tokio::test]
+async fn files_are_private_unless_the_mode_says_otherwise() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("a/b", "1")]).await?;
+    for (umask, flag, expected) in [("000", "", "700 700 600 "), ("077", "--mode=0644", "755 755 644 ")] {
+        machine.finish(&format!("umask {umask}; {ONCE} {flag}"), 0).await?;
+        assert_eq!(machine.finish("stat --printf='%a ' out out/a out/a/b", 0).await?, expected);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn changes_by_other_programs_are_repaired() -> Result<()> {
+    let machine = Machine::new().await?;
+    let keys = [("edited", "1"), ("deleted", "2"), ("blocked", "3")];
+    machine.publish(&keys).await?;
+    machine.finish("mkdir out; touch out/blocked", 0).await?;
+    let job = machine.follow("")?;
+    job.wait_for("Applied", 1).await?;
+    machine.finish("printf 9 > out/edited; rm out/deleted out/blocked", 0).await?;
+    machine.wait_for_files(&keys).await
+}
+
+#[tokio::test]
+async fn a_full_disk_keeps_the_files_of_one_revision() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("a", "1"), ("b", "1"), ("c", "1")]).await?;
+    let job = machine.start(
+        "mkdir out; exec unshare --map-root-user --mount sh -c 'mount -t tmpfs -o size=512k tmpfs out &&
+            exec conclavectl follow /app/ --dir=out -- echo ran'",
+    )?;
+    job.wait_for("Applied", 1).await?;
+    let out = Path::new("/proc").join(job.process.id().to_string()).join("cwd/out");
+
+    let large = "2".repeat(600_000);
+    machine.publish(&[("a", "2"), ("b", &large), ("c", "2")]).await?;
+    job.wait_for("No space left", 1).await?;
+    assert_eq!(read_files(&out)?, files(&[("a", "1"), ("b", "1"), ("c", "1")]));
+    assert_eq!(job.output().matches("ran\n").count(), 1);
+
+    machine.publish(&[("b", "2")]).await?;
+    wait_for_files(&out, &files(&[("a", "2"), ("b", "2"), ("c", "2")])).await?;
+    job.wait_for("ran\n", 2).await
+}
+
+#[tokio::test]
+async fn the_list_of_own_files_stays_small() -> Result<()> {
+    let machine = Machine::new().await?;
+    let names: Vec<_> = (0..1_100).map(|n| format!("many/{n}")).collect();
+    for chunk in names.chunks(100) {
+        machine.publish(&chunk.iter().map(|name| (name.as_str(), "")).collect::<Vec<_>>()).await?;
+    }
+    machine.publish(&[("a", "1"), ("b", "1")]).await?;
+    machine.finish(ONCE, 0).await?;
+    machine.client.delete(&Keys::prefix("/app/many/")).await?;
+    machine.finish(ONCE, 0).await?;
+    ensure!(fs::metadata(machine.path("out/.conclave-follow/ledger"))?.len() < 100);
+
+    // A kill has cut off a record.
+    machine.finish("printf +ha >> out/.conclave-follow/ledger", 0).await?;
+    machine.publish(&[("c", "1")]).await?;
+    machine.finish(ONCE, 0).await?;
+    machine.unpublish("a").await?;
+    machine.unpublish("c").await?;
+    machine.finish(ONCE, 0).await?;
+    assert_eq!(machine.finish("ls out", 0).await?, "b\n");
+    Ok(())
+}

@@ -1,0 +1,181 @@
+//! `conclavectl follow` keeps a directory equal to a prefix, and runs a command for each batch of changes.
+
+mod failures;
+mod files;
+mod histories;
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    os::unix::{ffi::OsStrExt, net::UnixDatagram},
+    path::Path,
+};
+
+use anyhow::{Result, ensure};
+use conclave_client::{Keys, Put};
+use conclave_tests::cluster::eventually;
+use rustix::process::Signal;
+
+use super::{Job, Machine};
+
+/// Contents by relative path.
+type Files = BTreeMap<Vec<u8>, String>;
+
+/// Reads the regular files below `dir`, without the follower's own.
+fn read_files(dir: &Path) -> Result<Files> {
+    let mut files = Files::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry.file_name().as_bytes().to_vec();
+        if entry.file_type()?.is_file() {
+            files.insert(name, fs::read_to_string(entry.path())?);
+        } else if entry.file_type()?.is_dir() && name != b".conclave-follow" {
+            let below = read_files(&entry.path())?;
+            files.extend(below.into_iter().map(|(path, text)| ([&name[..], b"/", &path].concat(), text)));
+        }
+    }
+    Ok(files)
+}
+
+fn files(pairs: &[(&str, &str)]) -> Files {
+    pairs.iter().map(|(name, text)| (name.as_bytes().to_vec(), (*text).to_owned())).collect()
+}
+
+async fn wait_for_files(dir: &Path, expected: &Files) -> Result<()> {
+    eventually("expected files", async || {
+        let found = read_files(dir)?;
+        ensure!(found == *expected, "found {found:?}, but expected {expected:?}");
+        Ok(())
+    })
+    .await
+}
+
+impl Machine {
+    /// Follows `/app/` into `out`.
+    fn follow(&self, arguments: &str) -> Result<Job> {
+        self.start(&format!("exec conclavectl follow /app/ --dir=out {arguments}"))
+    }
+
+    /// Writes keys below `/app/` in one transaction, and returns its revision.
+    async fn publish(&self, pairs: &[(&str, &str)]) -> Result<i64> {
+        let puts = pairs.iter().map(|(name, text)| Put::new(format!("/app/{name}"), (*text).to_owned()));
+        Ok(puts.fold(self.client.transaction(), conclave_client::Txn::then).commit().await?.revision)
+    }
+
+    async fn unpublish(&self, name: &str) -> Result<()> {
+        ensure!(self.client.delete(&Keys::one(format!("/app/{name}"))).await? == 1);
+        Ok(())
+    }
+
+    async fn wait_for_files(&self, pairs: &[(&str, &str)]) -> Result<()> {
+        wait_for_files(&self.path("out"), &files(pairs)).await
+    }
+
+    /// Runs a script, checks its exit code, and returns its output.
+    async fn finish(&self, script: &str, code: i32) -> Result<String> {
+        let job = self.start(script)?;
+        ensure!(job.code().await? == code, "{script}: {}", job.output());
+        Ok(job.output())
+    }
+}
+
+#[tokio::test]
+async fn the_command_runs_at_the_start_and_once_for_each_batch() -> Result<()> {
+    let machine = Machine::new().await?;
+    let first = machine.publish(&[("a", "1")]).await?;
+    let command = "-- sh -c 'echo run $CONCLAVE_FOLLOW_REVISION'";
+    let jobs = [machine.follow(command)?, machine.start(&format!("exec conclavectl follow /app/ {command}"))?];
+    for job in &jobs {
+        job.wait_for(&format!("Applied revision {first}\n"), 1).await?;
+        job.signal(Signal::HUP)?;
+    }
+
+    // Neither of these changes a file.
+    machine.publish(&[("a", "1")]).await?;
+    machine.client.put("/application", "1").await?;
+    let names: Vec<_> = (0..50).map(|n| n.to_string()).collect();
+    let second = machine.publish(&names.iter().map(|name| (name.as_str(), "2")).collect::<Vec<_>>()).await?;
+    for job in &jobs {
+        job.wait_for(&format!("Applied revision {second}\n"), 1).await?;
+        job.signal(Signal::TERM)?;
+        assert_eq!(job.code().await?, 0);
+        assert_eq!(job.output().matches("run ").count(), 2, "{}", job.output());
+    }
+    assert_eq!(read_files(&machine.path("out"))?.len(), 51);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_command_that_fails_or_hangs_is_retried() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("script", "exit 3")]).await?;
+    let job = machine.follow("--timeout=1s -- sh -c 'test -e repaired || . out/script'")?;
+    job.wait_for("exit status 3; retrying", 1).await?;
+    machine.publish(&[("script", "sleep 120")]).await?;
+    job.wait_for("stopped after --timeout=1s", 1).await?;
+    fs::write(machine.path("repaired"), "")?;
+    job.wait_for("Applied revision", 1).await
+}
+
+#[tokio::test]
+async fn systemd_is_told_when_the_files_exist() -> Result<()> {
+    let machine = Machine::new().await?;
+    let systemd = UnixDatagram::bind(machine.path("notify"))?;
+    systemd.set_nonblocking(true)?;
+    let job = machine.start(
+        "NOTIFY_SOCKET=$PWD/notify exec conclavectl follow /app/ --dir=out -- sh -c 'echo \"<$NOTIFY_SOCKET>\"; sleep 120'",
+    )?;
+    job.wait_for("is empty", 1).await?;
+    let mut message = [0; 64];
+    ensure!(systemd.recv(&mut message).is_err(), "ready without files");
+
+    machine.publish(&[("a", "1")]).await?;
+    job.wait_for("<>", 1).await?;
+    systemd.recv(&mut message)?;
+    ensure!(message.starts_with(b"READY=1"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_empty_prefix_removes_no_file() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("a", "1"), ("b/c", "2")]).await?;
+    let job = machine.follow("")?;
+    machine.wait_for_files(&[("a", "1"), ("b/c", "2")]).await?;
+    machine.client.delete(&Keys::prefix("/app/")).await?;
+    job.wait_for("is empty", 1).await?;
+    machine.publish(&[("../x", "cannot be a file")]).await?;
+    job.wait_for("skipped", 1).await?;
+    job.signal(Signal::TERM)?;
+    job.code().await?;
+
+    let output = machine.finish("conclavectl follow /app/ --dir=out --once -- touch ran", 1).await?;
+    ensure!(output.contains("--allow-empty") && !machine.path("ran").exists(), "{output}");
+    assert_eq!(read_files(&machine.path("out"))?, files(&[("a", "1"), ("b/c", "2")]));
+    machine.finish("conclavectl follow /app/ --dir=out --once --allow-empty -- touch ran", 0).await?;
+    ensure!(machine.path("ran").exists());
+    assert_eq!(machine.finish("ls out", 0).await?, "");
+    Ok(())
+}
+
+#[tokio::test]
+async fn mistakes_get_clear_errors() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("a", "1")]).await?;
+    let job = machine.follow("")?;
+    job.wait_for("Applied", 1).await?;
+    machine.finish("conclavectl follow /app/ --dir=used --once", 0).await?;
+    for (arguments, code, text) in [
+        ("/app", 128, "does not end in /"),
+        ("/app/ --dir=x --mode=999", 1, "expected octal permissions"),
+        ("/app/ -- no-such-program", 127, "cannot run"),
+        ("/app/ --once -- sh -c 'exit 7'", 7, "exit status 7"),
+        ("/app/ --dir=out", 1, "another `conclavectl follow` is using it"),
+        ("/other/ --dir=used --once", 1, "it has the files of the prefix \"/app/\""),
+        ("/app/ --dir=used/a", 1, "cannot update the directory \"used/a\""),
+    ] {
+        let output = machine.finish(&format!("conclavectl follow {arguments}"), code).await?;
+        ensure!(output.contains(text), "{arguments}: {output}");
+    }
+    Ok(())
+}
