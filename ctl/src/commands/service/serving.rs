@@ -32,8 +32,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time after which a program that does not listen yet is reported.
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
-/// The time after which a program that does not stop is reported.
-const STOP_WARNING_DELAY: Duration = Duration::from_secs(10);
+/// The time after which a program that does not stop is reported. By default, a lock has killed it by then.
+const STOP_WARNING_DELAY: Duration = Duration::from_secs(15);
 
 pub(super) async fn run(
     client: &Client,

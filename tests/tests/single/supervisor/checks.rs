@@ -180,12 +180,16 @@ http.server.HTTPServer(('{}', {}), Handler).serve_forever()",
 }
 
 #[tokio::test]
-async fn a_leader_that_never_starts_is_killed_even_without_a_limit_on_its_stop() -> Result<()> {
+async fn a_leader_that_never_starts_is_killed_however_long_its_stop_may_take() -> Result<()> {
     let (server, ..) = start().await?;
     let check = format!("--check=tcp://{}", free_ports()?.0);
-    let args = ["lock", "job", &check, QUICKLY, "--start-period=1s", "--kill-after=0", "--", "sh", "-c"];
-    let mut leader = Running::spawn(&server, &[&args[..], &["trap '' TERM; exec sleep 600"]].concat(), "")?;
-    assert_eq!(leader.exit_code()?, Some(75));
+    let start_leader = |name, limit| {
+        let args = ["lock", name, &check, QUICKLY, "--start-period=1s", limit, "--", "sh", "-c"];
+        Running::spawn(&server, &[&args[..], &["trap '' TERM; exec sleep 600"]].concat(), "")
+    };
+    for mut leader in [start_leader("unlimited", "--kill-after=0")?, start_leader("long", "--kill-after=1h")?] {
+        assert_eq!(leader.exit_code()?, Some(75));
+    }
     Ok(())
 }
 

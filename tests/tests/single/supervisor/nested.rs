@@ -100,10 +100,10 @@ async fn the_short_command_replaces_a_failing_leader_in_either_ip_family() -> Re
 async fn a_nested_program_gets_one_term_and_its_children_get_theirs() -> Result<()> {
     // The shell runs its trap only once `lock` has stopped the foreground command too.
     const SCRIPT: &str = "trap 'echo term >&2' TERM; echo started >&2; sleep 600; while true; do sleep 0.1; done";
-    const COUNTER: &str = "import signal, sys, time
+    const COUNTER: &str = "import signal, sys
 signal.signal(signal.SIGTERM, lambda *_: print('term', file=sys.stderr, flush=True))
 print('started', file=sys.stderr, flush=True)
-time.sleep(600)";
+while True: signal.pause()";
 
     let (server, ..) = start().await?;
     let mut leaders = Vec::new();
