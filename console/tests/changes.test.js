@@ -229,6 +229,34 @@ test("plain records are deregistered, also under an exposed prefix, and other ke
   assert.equal(await stored("plain/b"), "unrelated");
 });
 
+test("a supervised program that is starting or failing is shown with its reason", async () => {
+  const report = (address, absence, reason) =>
+    cluster.call("conclave/registry/reportabsence", {
+      key: encode(`supervised/${address}`),
+      record: encode(JSON.stringify({ Addr: address })),
+      absence,
+      reason,
+    });
+  const reportBoth = () =>
+    Promise.all([report("192.0.2.1:80", "FAILING", "HTTP 503"), report("192.0.2.2:80", "STARTING", "HTTP 404")]);
+  // A report expires, so it is repeated as a supervisor does.
+  await reportBoth();
+  const renewals = setInterval(reportBoth, 2_000);
+  try {
+    await tab.visit("services?search=supervised");
+    await tab.see(/1 starting.*1 critical.*0 of 2/s, "tr");
+    await tab.visit("service?name=supervised&health=starting");
+    await tab.see(/program: starting.*HTTP 404/s, "tr");
+    await tab.visit("service?name=supervised&health=critical");
+    await tab.see(/program: critical.*HTTP 503/s, "tr");
+    await tab.click("Start maintenance");
+    await tab.submitDialog();
+    await tab.see("No match");
+  } finally {
+    clearInterval(renewals);
+  }
+});
+
 test("a slow save keeps a newer draft of the key", async () => {
   await edit("late", "stored");
   await tab.fill("Value", "first");

@@ -1,5 +1,6 @@
 //! The commands that hold something: their programs never outlive it, and they rejoin after losing a session.
 
+mod absence;
 mod checks;
 mod daemons;
 mod everyday;

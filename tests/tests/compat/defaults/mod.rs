@@ -1,5 +1,6 @@
 //! The safe defaults leave ordinary use alone, on a new cluster and on one that the previous release created.
 
+mod absence;
 mod access;
 mod ctl;
 mod peers;

@@ -16,23 +16,23 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Running, exists, start};
 
-const QUICKLY: &str = "--interval=100ms";
+pub(super) const QUICKLY: &str = "--interval=100ms";
 
 /// A program that serves its directory. Its check passes while the file `health` exists.
-struct WebServer {
-    address: SocketAddr,
+pub(super) struct WebServer {
+    pub(super) address: SocketAddr,
 }
 
 impl WebServer {
-    fn new() -> Result<Self> {
+    pub(super) fn new() -> Result<Self> {
         Ok(Self { address: free_ports()?.0 })
     }
 
-    fn script(&self) -> String {
+    pub(super) fn script(&self) -> String {
         format!("echo $$ > pid; exec python3 -m http.server --bind {} {}", self.address.ip(), self.address.port())
     }
 
-    fn check(&self) -> String {
+    pub(super) fn check(&self) -> String {
         format!("--check=http://{}/health", self.address)
     }
 }
@@ -44,7 +44,7 @@ impl Running {
     }
 
     /// Waits until the program has written its process ID.
-    async fn program(&self) -> Result<Pid> {
+    pub(super) async fn program(&self) -> Result<Pid> {
         eventually("the program", async || {
             Pid::from_raw(fs::read_to_string(self.dir.path().join("pid"))?.trim().parse()?).context("a process ID")
         })
