@@ -3,11 +3,14 @@
 //! A *managed* instance is one that was registered through that API. Any other instance is a *plain record*: a key
 //! with the instance's address, which a client defined directly.
 
+use std::time::Duration;
+
 use conclave_client::{
     Client, Code, Error,
     registry::{self, Absence, Health, InstanceCheck, ManagedInstance, ServiceSummary},
 };
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use super::print_line;
 use crate::{
@@ -16,6 +19,9 @@ use crate::{
     print::{escaped, warn},
     server_error::ServerError,
 };
+
+/// Limits how long a member that is still loading its catalog delays `service list SERVICE`.
+const ABSENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn instance(client: &Client, name: &InstanceName) -> ManagedInstance {
     client.registry().instance(&name.service, &name.id).on_node(name.node.as_deref().unwrap_or_default())
@@ -171,7 +177,7 @@ pub(super) async fn show_health(client: &Client, service: &str, is_json: bool) -
 /// Names the supervised programs that clients do not discover. Standard output has only instances that they do.
 pub(super) async fn warn_of_absent(client: &Client, service: &str) {
     // etcd and a proxy with a namespace have no Registry API, and the listing has succeeded without it.
-    let instances = client.registry().instances(service).await.unwrap_or_default();
+    let Ok(Ok(instances)) = timeout(ABSENT_TIMEOUT, client.registry().instances(service)).await else { return };
     for instance in instances.iter().filter(|instance| instance.absence() != Absence::Unspecified) {
         let state = state_name(instance, instance.health());
         let reason = instance.checks.first().map_or("", |check| &check.output);

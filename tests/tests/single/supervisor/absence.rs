@@ -1,5 +1,7 @@
 //! A supervised program that is starting or failing is shown to operators, and to no caller.
 
+use std::process::Command;
+
 use anyhow::{Result, ensure};
 use conclave_client::{Code, Error, Keys, Record, registry::Absence};
 use conclave_tests::{
@@ -7,7 +9,7 @@ use conclave_tests::{
     cluster::eventually,
     consul::Ports,
     etcdctl::Bare,
-    process::{Kind, Options, Server, wait_for_metric},
+    process::{Kind, Options, Server, conclavectl, run_to_end, wait_for_metric},
 };
 use conclave_wire::etcdserverpb::{
     AlarmRequest, AlarmType, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
@@ -73,7 +75,10 @@ async fn a_starting_or_failing_program_is_shown_but_gets_no_traffic() -> Result<
     service.set_healthy(false)?;
     wait_for_output(&ctl, "service health web", "critical\n  program critical: HTTP 404").await?;
     assert_eq!(run(&ctl, "service list")?, "web passing=0 warning=0 critical=1 maintenance=0\n");
-    ensure!(ctl.run(&["service", "list", "web"], "")?.errors.concat().contains("no traffic (critical): HTTP 404"));
+    let mut list = Command::new(conclavectl()?);
+    list.args(["--endpoints", &server.url(), "service", "list", "web"]);
+    let warnings = run_to_end(list)?.stderr;
+    ensure!(warnings.contains("no traffic (critical): HTTP 404"), "{warnings}");
     wait_for_metric(server.client, CRITICAL, 1.0).await?;
     assert_no_route().await?;
 
