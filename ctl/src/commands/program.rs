@@ -247,3 +247,26 @@ pub(super) fn exit_like(status: ExitStatus) -> Result<(), Failure> {
         _ => check_status(status),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{super::session::session_options, *};
+
+    #[test]
+    fn the_default_times_leave_a_second_between_two_programs() {
+        let ttl = Duration::from_secs(10);
+        let options = session_options(ttl);
+        assert!(ttl / SIGKILL_TTL_DIVISOR + options.delay >= Duration::from_secs(1));
+        assert!(options.grace + options.delay < Duration::from_secs(6));
+        assert_eq!(options.ttl + options.delay, ttl);
+    }
+
+    #[test]
+    fn a_program_outlasts_a_silence_of_a_third_of_the_ttl() {
+        for ttl in (1..=600).map(Duration::from_secs) {
+            let options = session_options(ttl);
+            let heartbeat_interval = (options.grace / 10).max(Duration::from_millis(200));
+            assert!(ttl / 3 + heartbeat_interval + ttl / SIGTERM_TTL_DIVISOR < options.grace, "{ttl:?}");
+        }
+    }
+}

@@ -72,14 +72,14 @@ pub(super) fn session_options(ttl: Duration) -> SessionOptions {
     let grace = longest_grace.saturating_sub(GRACE_REDUCTION).max(USUAL_GRACE).min(longest_grace);
     let delay = MAX_LOCK_DELAY.min(ttl * LOCK_DELAY_PERCENT / 100);
 
-    // The lease lasts for the session's TTL and the delay. Where there is room, the two add up to `--ttl`.
-    let has_room = grace * 3 / 2 + delay <= ttl;
-    SessionOptions { ttl: if has_room { ttl.saturating_sub(delay) } else { ttl }, grace, delay }
+    // The lease lasts for the session's TTL and the delay. The two add up to `--ttl` if the grace period allows it.
+    let includes_delay = grace * 3 / 2 + delay <= ttl;
+    SessionOptions { ttl: if includes_delay { ttl.saturating_sub(delay) } else { ttl }, grace, delay }
 }
 
 impl OpenSession {
     async fn begin(config: &Config, client: conclave_client::Client, ttl: Duration) -> Result<Self, Failure> {
-        // A command gives up what it holds once it is unprotected, so a longer session would only delay the next holder.
+        // A command gives up its locks once it is unprotected, so a longer session would only delay the next holder.
         let session = conclave_client::Session::begin_ending_with_promise(&client, session_options(ttl)).await?;
         Ok(Self { client, session, ttl, config: config.clone() })
     }

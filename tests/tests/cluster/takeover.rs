@@ -60,7 +60,8 @@ impl Pair {
         let spawn = |program: &Path, endpoint: String, role: &str, workers: u32| {
             let mut command = Command::new(program);
             command.args(["--endpoints", &endpoint]).args(words).args(["--", "sh", "-c", WORK, role]);
-            Process::spawn(command.env("WORKERS", workers.to_string()).current_dir(&dir).stdin(Stdio::null()))
+            command.env("WORKERS", workers.to_string()).current_dir(&dir).stdin(Stdio::null());
+            Process::spawn_logged(&mut command, &dir.path().join(role))
         };
 
         let holder = spawn(programs[0], proxy.address.to_string(), "old", workers)?;
@@ -129,7 +130,7 @@ async fn check_failures(member: Option<PathBuf>, programs: [&Path; 2]) -> Result
         (Failure::OneSideClosed, ForcedRelease::None),
         (Failure::OneSideClosed, ForcedRelease::Revoke),
     ];
-    try_join_all(cases.map(|case| check(case))).await.map(drop)
+    try_join_all(cases.map(check)).await.map(drop)
 }
 
 #[tokio::test]
@@ -164,7 +165,7 @@ async fn the_programs_of_schedules_queues_and_topics_never_overlap() -> Result<(
         pair.check_takeover().await.context(words[0].to_owned())
     };
     let commands = [&["cron", "c", "* * * * * *"][..], &["queue", "work", "q"], &["topic", "consume", "t", "g"]];
-    try_join_all(commands.map(|words| check(words))).await.map(drop)
+    try_join_all(commands.map(check)).await.map(drop)
 }
 
 #[tokio::test]
