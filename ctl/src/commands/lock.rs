@@ -15,7 +15,9 @@ use conclave_wire::etcdserverpb::RangeResponse;
 use tokio::time::timeout;
 
 use super::{
-    Invocation, bytes, nested, preflight, program,
+    Invocation, bytes,
+    death_proof::DeathProof,
+    nested, preflight, program,
     program_check::ProgramCheck,
     session::{Holder, Holding, Stop},
 };
@@ -119,6 +121,13 @@ async fn hold(
         holder.readiness.announce(args.ready_url.as_ref()).await?;
     }
 
+    let death_proof = if words.is_empty() { None } else { DeathProof::open(holder, &name) };
+    let granted = async {
+        if let Some(proof) = &death_proof {
+            Box::pin(proof.release_dead_holder(&holder.current.client)).await;
+        }
+        acquire(invocation, holder, &name, wait_limit(args)).await
+    };
     let asked_at = Instant::now();
     let (guard, found) = tokio::select! {
         biased;
@@ -126,7 +135,7 @@ async fn hold(
         signal = stop.next_request(), if !words.is_empty() => {
             return program::exit_like(ExitStatus::from_raw(signal.as_raw()));
         }
-        granted = acquire(invocation, holder, &name, wait_limit(args)) => granted?,
+        granted = granted => granted?,
     };
     holder.readiness.pass_with(holder.session());
     if words.is_empty() {
@@ -141,6 +150,10 @@ async fn hold(
     }
 
     let prepare = |command: &mut Command| {
+        if let Some(proof) = &death_proof {
+            // Without the file, a successor only waits longer.
+            let _ = proof.record(&guard, &found);
+        }
         command.env("ETCD_LOCK_KEY", OsStr::from_bytes(guard.key()));
         command.env("ETCD_LOCK_REV", guard.revision().to_string());
         command.env("CONCLAVE_LOCK_TOKEN", guard.token().to_string());

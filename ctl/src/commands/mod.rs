@@ -34,6 +34,7 @@ mod lease;
 
 mod auth;
 mod consul;
+mod death_proof;
 mod elect;
 mod lock;
 mod locks;

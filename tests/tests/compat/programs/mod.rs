@@ -2,6 +2,7 @@
 
 mod deployments;
 mod follow;
+mod restarts;
 mod signals;
 mod web_servers;
 
