@@ -19,6 +19,7 @@ mod holders;
 mod installs;
 mod no_zones;
 mod node_failures;
+mod out_of_memory;
 mod release;
 mod restores;
 mod services;
@@ -84,6 +85,8 @@ pub(crate) enum Scenario {
     ChartTokens,
     /// Compares a lock with client-go's election, after crashes, node failures and an outage of the API server.
     Elections,
+    /// A leader's container runs out of memory, and the standby works within 2 s of its restart.
+    OutOfMemory,
     /// The release is uninstalled and installed again on its kept disks.
     Reinstall,
     /// A cluster starts from the snapshot of an etcd with authentication.
@@ -124,7 +127,13 @@ impl Scenario {
         self.starts_without_operator()
             || matches!(
                 self,
-                Self::Drain | Self::NodeFailures | Self::RandomUid | Self::Services | Self::Examples | Self::Elections
+                Self::Drain
+                    | Self::NodeFailures
+                    | Self::RandomUid
+                    | Self::Services
+                    | Self::Examples
+                    | Self::Elections
+                    | Self::OutOfMemory
             )
     }
 }
@@ -191,6 +200,7 @@ async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
         Scenario::Examples => examples::deploy(&release, state).await,
         Scenario::ChartTokens => chart_tokens::log_in(&release).await,
         Scenario::Elections => elections::compare(&release, state).await,
+        Scenario::OutOfMemory => out_of_memory::replace_leader(&release).await,
         Scenario::Rollback => day_two::rollback(&release).await,
         Scenario::RestoreUsers => day_two::restore_users(&release).await,
         Scenario::RecoverQuorum => day_two::recover_quorum(&release).await,
