@@ -144,7 +144,7 @@ impl DeathProof {
     /// Call this only after the wait for the run marker. Until then, an earlier holder's program may still be running.
     pub(super) fn record(&self, guard: &Guard, found: &RangeResponse) -> io::Result<()> {
         let session = found.kvs.first().ok_or(io::ErrorKind::NotFound)?.lease;
-        self.make_room()?;
+        self.prune_if_full()?;
 
         let mut file = NamedTempFile::new_in(self.directory_path())?;
         let origin = Origin::of(file.as_file())?;
@@ -164,7 +164,7 @@ impl DeathProof {
         Ok(())
     }
 
-    fn make_room(&self) -> io::Result<()> {
+    fn prune_if_full(&self) -> io::Result<()> {
         let list = || fs::read_dir(self.directory_path()).map(|entries| entries.take(MAX_FILES));
         if list()?.count() < MAX_FILES {
             return Ok(());

@@ -271,10 +271,10 @@ async fn a_proof_works_for_a_restricted_user_in_its_own_namespace() -> Result<()
     let in_namespace = |user| format!("env CONCLAVECTL_ENDPOINTS={address} {}", direct(user));
     kill(pod.lead(&in_namespace("app")).await?).await?;
 
-    for stranger in [in_namespace("guest"), direct("root")] {
-        let job = pod.start_script(&format!("exec {stranger} --no-wait -- true"))?;
+    for other in [in_namespace("guest"), direct("root")] {
+        let job = pod.start_script(&format!("exec {other} --no-wait -- true"))?;
         job.code().await?;
-        assert!(!job.output().contains(RELEASED), "{stranger}");
+        assert!(!job.output().contains(RELEASED), "{other}");
     }
     pod.ensure_proof(&in_namespace("app")).await
 }

@@ -23,16 +23,14 @@ os.execvp(sys.argv[1], sys.argv[1:])
 /// release the lock by itself. So the program makes the container's first process the victim.
 const PROGRAM: &str = "
 import pathlib, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+while not signal.sigtimedwait([signal.SIGUSR1], 0.05):
+    print('step', time.time(), flush=True)
+pathlib.Path('/proc/1/oom_score_adj').write_text('1000')
 leaked = []
-def start_leaking(*_):
-    pathlib.Path('/proc/1/oom_score_adj').write_text('1000')
-    leaked.append(b'')
-signal.signal(signal.SIGUSR1, start_leaking)
 while True:
     print('step', time.time(), flush=True)
-    if leaked:
-        leaked.append(b'x' * 4_000_000)
-    time.sleep(0.05)
+    leaked.append(b'x' * 4_000_000)
 ";
 
 pub(super) async fn replace_leader(release: &Release) -> Result<()> {
