@@ -75,7 +75,7 @@ pub(super) fn health_check(
     }
 
     if args.probing != Probing::default() || args.start_period.is_some() {
-        return Err(Failure::bad_args("the options of a check need --check, here or on a nested `service register`"));
+        return Err(Failure::bad_args("the options of a check need --check, here or on a nested registration"));
     }
     Ok(None)
 }

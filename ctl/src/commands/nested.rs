@@ -25,8 +25,8 @@ pub(super) fn registration(words: &[OsString]) -> Result<Option<ServiceInstance>
     let cli::Command::Service(Service::Register(instance)) = nested.command else { return Ok(None) };
 
     if instance.ready_url.is_some() {
-        return Err(Failure::bad_args("under a lock, --ready-url belongs to `lock`, not to `service register`")
-            .hint("A standby must be ready too, and it does not run `service register` yet."));
+        return Err(Failure::bad_args("under a lock, --ready-url belongs to `lock`, not to the nested command")
+            .hint("A standby must be ready too, and it does not run that command yet."));
     }
     Ok(instance.has_program().then_some(*instance))
 }

@@ -44,7 +44,7 @@ impl ProgramCheck {
                 (Check::Tcp("localhost:1".to_owned()), Some([SHELL, "-c", text.as_str()].map(OsString::from)))
             }
             CheckTarget::Path(_) => {
-                return Err(invalid("a path needs the address of a nested `service register`; give a URL".to_owned()));
+                return Err(invalid("a path needs the address of a nested registration; give a URL".to_owned()));
             }
         };
         if let Some(command) = &command {
