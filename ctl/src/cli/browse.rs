@@ -47,7 +47,7 @@ Examples:
 pub(crate) struct History {
     #[arg(value_name = "KEY")]
     pub(crate) args: Vec<OsString>,
-    /// Count what each revision did to the keys with this prefix; without a value, KEY is the prefix
+    /// Count each revision's writes to the keys with this prefix; without a value, KEY is the prefix
     #[arg(long, num_args = 0..=1, require_equals = true)]
     pub(crate) prefix: Option<Option<OsString>>,
     /// Maximum number of revisions

@@ -21,7 +21,7 @@ use crate::{
 const FIRST_WINDOW_REVISIONS: i64 = 1_000;
 const WINDOW_GROWTH: i64 = 8;
 
-/// What one revision did under the prefix.
+/// The writes of one revision under the prefix.
 #[derive(Default)]
 struct Summary {
     revision: i64,

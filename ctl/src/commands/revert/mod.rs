@@ -191,7 +191,7 @@ impl Job {
 
         let mut totals = self.try_plan(states, &mut recipes, &PermissionCheck::NONE).await?;
         let permissions = PermissionCheck::new(self).await?;
-        // Only now are all keys of the recipes known.
+        // The first reading may have taken a recipe's keys for ordinary ones, before it reached the key that tells.
         if !recipes.is_empty() || permissions.is_needed() {
             totals = self.try_plan(states, &mut recipes, &permissions).await?;
         }
@@ -226,7 +226,7 @@ impl Job {
                     totals.operations += step.operation_count();
                 }
                 Decision::Leave(key, Reason::Recipe) if totals.first_recipe_key.is_none() => {
-                    totals.first_recipe_key = Some(key)
+                    totals.first_recipe_key = Some(key);
                 }
                 Decision::Leave(..) => totals.left += 1,
             }
@@ -261,7 +261,7 @@ impl Job {
         Err(Failure::new(code::ERROR, format!("{revisions} {verb} nothing {place} {}", quote(name))).hint(advice))
     }
 
-    /// Says what can still be done once a revision that the revert needs is compacted.
+    /// Returns the remaining options once a revision that the revert needs is compacted.
     async fn advice_after_compaction(&self) -> String {
         let began = self.began;
         let compacted = replay(&mut self.client.clone(), self.scope.range(), 1..=began, |_, _| {}).await.ok().flatten();
@@ -277,7 +277,7 @@ impl Job {
             ),
             (false, _) => {
                 "The state that you asked for is older. Take it from a backup with --from=LOCATION, or from a \
-                           snapshot file with --snapshot=FILE."
+                 snapshot file with --snapshot=FILE."
                     .to_owned()
             }
         };
