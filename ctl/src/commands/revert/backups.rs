@@ -100,5 +100,6 @@ fn with_own_flags(text: &str) -> String {
         let is_quoted = position % 2 == 1;
         if is_quoted && is_named_point(part) { format!("--backup={part}") } else { part.to_owned() }
     });
-    parts.collect::<Vec<_>>().join("`")
+    let adapted = parts.collect::<Vec<_>>().join("`");
+    if adapted == text { adapted } else { adapted + " (Those flags replace the revision or point that you gave.)" }
 }
