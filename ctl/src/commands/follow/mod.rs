@@ -42,6 +42,11 @@ use wanted::{Batch, Wanted};
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(5);
 /// With many files, the interval is this multiple of a comparison's duration, which bounds their share of the time.
 const COMPARISON_PAUSE_FACTOR: u32 = 100;
+/// The keys of an empty prefix often return in many transactions, as from `revert`. Applying the first would remove the
+/// files of all others, so the writes must pause for this long first.
+const REFILL_QUIET_TIME: Duration = Duration::from_secs(2);
+/// The longest wait for that pause.
+const MAX_REFILL_TIME: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(globals: &Globals, args: Follow) -> Result<(), Failure> {
     let prefix = bytes(args.prefix.clone());
@@ -67,6 +72,8 @@ pub(super) async fn run(globals: &Globals, args: Follow) -> Result<(), Failure> 
         revision: None,
         is_ready: false,
         problem: None,
+        was_empty: false,
+        refill_began: None,
         next_comparison: Instant::now(),
         prefix,
         args,
@@ -96,6 +103,10 @@ struct Follower {
     is_ready: bool,
     /// The reported reason why the files are not current.
     problem: Option<String>,
+    /// Whether the files were last kept because the prefix was empty.
+    was_empty: bool,
+    /// The time of the first write since then.
+    refill_began: Option<Instant>,
     next_comparison: Instant,
 }
 
@@ -112,12 +123,11 @@ impl Follower {
         let mut source = Source::new(config, self.prefix.clone());
         loop {
             let reload_at = self.reload.due().filter(|_| self.revision.is_some());
-            let can_compare = self.args.dir.is_some() && self.wanted.revision > 0;
             tokio::select! {
                 biased;
                 () = stop.requested() => return,
                 update = source.next() => self.catch_up(Some(update)).await,
-                () = sleep_until(self.next_comparison), if can_compare => self.catch_up(None).await,
+                () = sleep_until(self.next_comparison), if self.wanted.revision > 0 => self.catch_up(None).await,
                 () = sleep_until(reload_at.unwrap_or_else(Instant::now)), if reload_at.is_some() => {}
             }
 
@@ -139,6 +149,15 @@ impl Follower {
             None => self.wanted.mark_all(),
         }
 
+        if self.was_empty && !is_comparison {
+            let limit = *self.refill_began.get_or_insert(began) + MAX_REFILL_TIME;
+            self.next_comparison = limit.min(began + REFILL_QUIET_TIME);
+            if began < limit {
+                return;
+            }
+        }
+        self.refill_began = None;
+
         let written = self.write_files().await;
         // Writing takes far longer than comparing, and says nothing about the next comparison.
         if is_comparison && matches!(written, Ok(false)) {
@@ -151,7 +170,8 @@ impl Follower {
         if problem != self.problem {
             match &problem {
                 Some(problem) => warn(problem),
-                None => notice(format_args!("Up to date again at revision {}", self.wanted.revision)),
+                None if was_ready => notice(format_args!("Up to date again at revision {}", self.wanted.revision)),
+                None => {}
             }
             self.problem = problem;
         }
@@ -159,7 +179,8 @@ impl Follower {
 
     /// Brings the files to the wanted revision, and returns whether any changed.
     async fn write_files(&mut self) -> Result<bool, Failure> {
-        if self.wanted.is_empty() && !self.args.allow_empty {
+        self.was_empty = self.wanted.is_empty() && !self.args.allow_empty;
+        if self.was_empty {
             self.wanted.mark_all();
             let text = format!(
                 "the prefix {} is empty or has no usable key; no file is removed and no command runs without --allow-empty",
