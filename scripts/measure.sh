@@ -18,7 +18,7 @@ esac
 case $program in
   console) exec scripts/console.sh scale "$@" ;;
   # Their load comes from the generator in Go, or is light, so the build that the tests have will do.
-  bench | publish | agents | profile | changes | discovery | leases | size | takeover) exec scripts/proof.sh bench "$program" "$@" ;;
+  bench | publish | agents | profile | changes | discovery | follow | leases | size | takeover) exec scripts/proof.sh bench "$program" "$@" ;;
 esac
 # These generate their own load. A release build of them would compile the server's crates again, with other features.
 optimized=(--config=profile.dev.package.conclave-{client,tests,test-tools}.opt-level=1)

@@ -28,6 +28,7 @@ mod fan_out;
 mod fleet;
 mod flood;
 mod floors;
+mod follow;
 mod goals;
 mod guarded;
 mod history;

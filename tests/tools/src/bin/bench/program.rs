@@ -7,8 +7,8 @@ use clap::{Parser, builder::PossibleValuesParser};
 use conclave_tests::{holder, process::ETCD_STAND_IN};
 
 use super::{
-    PAGES, Plan, agents, apiserver, availability, catch_up, changes, deployment, discovery, fan_out, leases, locks,
-    profile, queues, report, results, rust_client, scale, sessions, size, takeover,
+    PAGES, Plan, agents, apiserver, availability, catch_up, changes, deployment, discovery, fan_out, follow, leases,
+    locks, profile, queues, report, results, rust_client, scale, sessions, size, takeover,
 };
 
 /// The pages in which there is no etcd for another build to stand in for.
@@ -51,6 +51,8 @@ enum Command {
     Discovery(discovery::Size),
     /// The time for an event to reach many watchers behind the gRPC proxy
     FanOut(fan_out::Plan),
+    /// The delay from a change to its file with `conclavectl follow`, beside consul-template
+    Follow(follow::Plan),
     /// The duration of a mass lease expiry, and latency during it
     Leases(leases::Plan),
     /// Lock handoffs, long wait queues and killed holders
@@ -138,6 +140,7 @@ pub(crate) fn run() -> Result<()> {
         Command::Deployment(plan) => runtime.block_on(deployment::measure(&plan))?.finish("CPU time per change"),
         Command::Discovery(size) => discovery::run(size).map(|page| report::print("discovery", &page)),
         Command::FanOut(plan) => runtime.block_on(fan_out::report(plan)),
+        Command::Follow(plan) => runtime.block_on(follow::report(plan)),
         Command::Leases(plan) => runtime.block_on(leases::report(&plan)),
         Command::Locks(plan) => locks::report(&plan),
         Command::Profile(plan) => profile::report(&plan),
