@@ -73,7 +73,7 @@ fn finish_request(mut stream: TcpStream) -> Result<String> {
     Ok(response)
 }
 
-fn request(machine: &Machine) -> Result<String> {
+pub(super) fn request(machine: &Machine) -> Result<String> {
     finish_request(begin_request(machine)?)
 }
 

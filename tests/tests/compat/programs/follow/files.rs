@@ -88,6 +88,7 @@ async fn files_are_private_unless_the_mode_says_otherwise() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "long: waits for the next comparison of all files"]
 async fn changes_by_other_programs_are_repaired() -> Result<()> {
     let machine = Machine::new().await?;
     let keys = [("edited", "1"), ("deleted", "2"), ("blocked", "3")];

@@ -137,6 +137,7 @@ async fn the_command_sees_only_whole_revisions_and_at_last_the_current_one() -> 
 }
 
 #[tokio::test]
+#[ignore = "long: repeats the history with another server"]
 async fn the_same_holds_with_etcd() -> Result<()> {
     check(Kind::Etcd, 20).await
 }

@@ -3,17 +3,19 @@
 mod failures;
 mod files;
 mod histories;
+mod page;
 
 use std::{
     collections::BTreeMap,
     fs,
     os::unix::{ffi::OsStrExt, net::UnixDatagram},
     path::Path,
+    time::Duration,
 };
 
 use anyhow::{Result, ensure};
 use conclave_client::{Keys, Put};
-use conclave_tests::cluster::eventually;
+use conclave_tests::{cluster::eventually, delay::delay};
 use rustix::process::Signal;
 
 use super::{Job, Machine};
@@ -155,6 +157,25 @@ async fn an_empty_prefix_removes_no_file() -> Result<()> {
     machine.finish("conclavectl follow /app/ --dir=out --once --allow-empty -- touch ran", 0).await?;
     ensure!(machine.path("ran").exists());
     assert_eq!(machine.finish("ls out", 0).await?, "");
+    Ok(())
+}
+
+#[tokio::test]
+async fn keys_that_return_to_an_empty_prefix_are_applied_together() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("a", "1"), ("b", "2")]).await?;
+    let job = machine.follow("")?;
+    job.wait_for("Applied", 1).await?;
+    // A second link shows whether the file is ever removed or replaced.
+    fs::hard_link(machine.path("out/b"), machine.path("link"))?;
+    machine.client.delete(&Keys::prefix("/app/")).await?;
+    job.wait_for("is empty", 1).await?;
+
+    machine.publish(&[("a", "1")]).await?;
+    delay(Duration::from_millis(100), "gives the follower time to remove the other file").await;
+    let revision = machine.publish(&[("b", "2")]).await?;
+    job.wait_for(&format!("Up to date again at revision {revision}"), 1).await?;
+    assert_eq!(machine.finish("stat --printf=%h link", 0).await?, "2");
     Ok(())
 }
 
