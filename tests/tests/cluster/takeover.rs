@@ -14,7 +14,7 @@ use conclave_tests::{
     cluster::eventually,
     delay::delay,
     etcdctl::Bare,
-    process::{Kind, Options, Process, Server, conclavectl, skip, wait_for_text},
+    process::{Kind, Options, Process, Server, conclavectl, free_ports, skip, wait_for_text},
     proxy::Proxy,
     release::Release,
 };
@@ -242,5 +242,27 @@ async fn two_programs_never_work_at_once_under_a_cpu_limit() -> Result<()> {
         pair.holder.exit_status().await?;
         pair.check_takeover().await.context(name)?;
     }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "long: needs an idle machine, on which a member starts within a second"]
+async fn a_holder_survives_the_restart_of_its_only_member_beside_a_silent_client() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let options =
+        Options { data_dir: Some(dir.path().to_owned()), addresses: Some(free_ports()?), ..Options::default() };
+    let mut server = Server::start(Kind::Conclave, &options)?;
+    let ctl = conclavectl()?;
+    let silent = Pair::start(&server, [&ctl, &ctl], &["lock", "silent"], 0).await?;
+    let pair = Pair::start(&server, [&ctl, &ctl], &["lock", "kept"], 0).await?;
+    let steps = pair.dir.path().join("steps");
+    silent.fail(Failure::LinkCut)?;
+
+    server.stop()?;
+    let _server = Server::start(Kind::Conclave, &options)?;
+
+    // Those steps take longer than any promise from before the restart.
+    let steps_so_far = fs::read_to_string(&steps)?.lines().count();
+    ensure!(!wait_for_text(&steps, "old", steps_so_far + 110).await?.contains("new"));
     Ok(())
 }

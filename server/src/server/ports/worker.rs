@@ -35,8 +35,9 @@ use crate::{
 /// Maximum connections queued for a worker. A worker that lags further is stuck, so new connections are closed.
 const MAX_QUEUED_CONNECTIONS: usize = 1024;
 
-/// How long active calls may take to finish at shutdown, as in etcd.
-pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long active calls may take to finish at shutdown. One silent client uses all of this time, during which the member
+/// accepts no connection. A lock holder with no other endpoint must be served again within 3.3 s.
+pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes the service of one worker, on its thread, from that thread's handle.
 pub(crate) type MakeService<S = Service> = Box<dyn FnOnce(Handle) -> S + Send>;
