@@ -13,7 +13,7 @@ use clap::{
     parser::ValueSource,
 };
 
-use super::{Cli, credentials, globals::FlagSource, help, value};
+use super::{Cli, credentials, globals::FlagSource, help, revert, value};
 use crate::failure::{Failure, code};
 
 /// Environment variable prefixes, in order of precedence.
@@ -42,6 +42,7 @@ pub(crate) fn read(
         Ok(matches) => matches,
         Err(error) => return explain(&error),
     };
+    revert::refuse_repeated_flags(&matches)?;
     let sources = flag_sources(&command, &matches, environment, warn);
     match Cli::from_arg_matches_mut(&mut matches) {
         Ok(mut cli) => {

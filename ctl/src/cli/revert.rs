@@ -2,9 +2,10 @@
 
 use std::ffi::OsString;
 
-use clap::Args;
+use clap::{ArgAction, ArgMatches, Args};
 
 use super::{RestoreTarget, backup, value};
+use crate::failure::Failure;
 
 /// `revert`
 #[derive(Clone, Debug, Args)]
@@ -27,13 +28,14 @@ pub(crate) struct Revert {
     #[arg(value_name = "KEY")]
     pub(crate) args: Vec<OsString>,
     /// Revert all keys with this prefix; without a value, KEY is the prefix
-    #[arg(long, num_args = 0..=1, require_equals = true)]
+    #[arg(long, action = ArgAction::Append, num_args = 0..=1, require_equals = true)]
     pub(crate) prefix: Option<Option<OsString>>,
     /// Revert every key of the store
     #[arg(long, conflicts_with_all = ["args", "prefix"])]
     pub(crate) all: bool,
     /// Undo this revision, or the revisions FIRST..LAST with both ends; keys that changed again later are left
     #[arg(long, value_name = "REVISION", value_parser = revisions, conflicts_with_all = ["rev", "began_at", "point"])]
+    #[arg(action = ArgAction::Append)]
     pub(crate) undo: Option<(i64, i64)>,
     /// The revision to return to; it is read from the cluster's history, unless --from or --snapshot is given
     #[arg(long, value_name = "REVISION", value_parser = value::int64, conflicts_with = "point")]
@@ -63,6 +65,20 @@ pub(crate) struct Revert {
     pub(crate) namespace: Option<OsString>,
     #[command(flatten)]
     pub(crate) point: RestoreTarget,
+}
+
+/// The last value of a repeated flag usually wins. Here, that would silently repair only a part of a mistake.
+pub(super) fn refuse_repeated_flags(matches: &ArgMatches) -> Result<(), Failure> {
+    let Some(matches) = matches.subcommand_matches("revert") else { return Ok(()) };
+    if matches.get_raw_occurrences("prefix").is_some_and(|prefixes| prefixes.count() > 1) {
+        return Err(Failure::bad_args("revert takes only one --prefix").hint("Run it once for each prefix."));
+    }
+
+    let ranges: Vec<(i64, i64)> = matches.get_many("undo").into_iter().flatten().copied().collect();
+    let whole = ranges.iter().copied().reduce(|(first, last), (from, to)| (first.min(from), last.max(to)));
+    let Some((first, last)) = whole.filter(|_| ranges.len() > 1) else { return Ok(()) };
+    Err(Failure::bad_args("revert takes only one --undo")
+        .hint(format!("To undo these revisions and all between them, give --undo={first}..{last}.")))
 }
 
 /// Returns the first and the last revision.

@@ -8,7 +8,7 @@ use conclave_backup::{Base, Inventory, Location};
 use conclave_offline::restore::Until;
 use conclave_storage::types::Revision;
 
-use super::{Job, origin};
+use super::{Job, PREVIEW_FIRST, origin};
 use crate::{
     cli::RestoreTarget,
     commands::backup::{Provenance, Scratch, open_location},
@@ -101,5 +101,9 @@ fn with_own_flags(text: &str) -> String {
         if is_quoted && is_named_point(part) { format!("--backup={part}") } else { part.to_owned() }
     });
     let adapted = parts.collect::<Vec<_>>().join("`");
-    if adapted == text { adapted } else { adapted + " (Those flags replace the revision or point that you gave.)" }
+    if adapted == text {
+        adapted
+    } else {
+        format!("{adapted} (Those flags replace the revision or point that you gave.) {PREVIEW_FIRST}")
+    }
 }

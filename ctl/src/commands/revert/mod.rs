@@ -44,6 +44,9 @@ use crate::{
     server_error::{Kind, ServerError},
 };
 
+/// Follows each hint that replaces the user's revision, because `--yes` would then destroy more than they asked for.
+const PREVIEW_FIRST: &str = "That also undoes the later writes, so run it without --yes first, and check the preview.";
+
 /// The keys to revert.
 #[derive(Clone)]
 pub(super) enum Scope {
@@ -138,7 +141,7 @@ pub(super) async fn run(globals: &Globals, mut args: Revert) -> Result<(), Failu
     };
     let printed = report.end(outcome.is_ok());
     match outcome {
-        Ok(()) => printed,
+        Ok(()) => printed.and_then(|()| report.check_undone(&job.args)),
         Err(failure) => Err(job.with_advice(failure).await),
     }
 }
@@ -256,9 +259,15 @@ impl Job {
         };
         let revisions =
             if first == last { format!("revision {first}") } else { format!("revisions {first} to {last}") };
-        let verb = if self.args.only_deleted { "deleted" } else { "changed" };
         let place = if matches!(self.scope, Scope::Key(_)) { "at" } else { "under" };
-        Err(Failure::new(code::ERROR, format!("{revisions} {verb} nothing {place} {}", quote(name))).hint(advice))
+        let name = quote(name);
+        let text = if self.args.only_deleted {
+            format!("{revisions} deleted nothing {place} {name}")
+        } else {
+            advice += " The history also counts a write of an equal value as a change.";
+            format!("{revisions} changed nothing {place} {name}: the values before and after are equal")
+        };
+        Err(Failure::new(code::ERROR, text).hint(advice))
     }
 
     /// Returns the remaining options once a revision that the revert needs is compacted.
@@ -267,13 +276,13 @@ impl Job {
         let compacted = replay(&mut self.client.clone(), self.scope.range(), 1..=began, |_, _| {}).await.ok().flatten();
         let remedy = match (compacted.is_some_and(|oldest| oldest > began), self.args.undo) {
             (true, Some((first, _))) => format!(
-                "It no longer shows which keys changed after revision {began}. Replace --undo with --rev={}, take that \
-                 state from a backup (--from=LOCATION), and check the preview: it includes the later changes.",
+                "It no longer shows which keys changed after revision {began}. Replace --undo with --rev={}, and take \
+                 that state from a backup (--from=LOCATION). {PREVIEW_FIRST}",
                 (first - 1).max(1)
             ),
             (true, None) => format!(
                 "It no longer shows which keys changed after revision {began}. Start again without --began-at, from a \
-                 backup (--from=LOCATION), and check the preview: it includes those changes."
+                 backup (--from=LOCATION). {PREVIEW_FIRST}"
             ),
             (false, _) => {
                 "The state that you asked for is older. Take it from a backup with --from=LOCATION, or from a \

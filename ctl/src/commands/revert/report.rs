@@ -13,11 +13,12 @@ use serde_json::{Value, json};
 use super::{
     Commands,
     plan::{Reason, Step},
+    state::is_stored,
 };
 use crate::{
     cli::Revert,
     commands::{Invocation, diff::Style},
-    failure::Failure,
+    failure::{Failure, code},
     print::{display, emit},
 };
 
@@ -166,6 +167,30 @@ impl Report {
                 _ => self.counts.changed += 1,
             }
         }
+    }
+
+    /// Fails if a complete `--undo` only left keys. Also says how to include the keys that changed again.
+    pub(super) fn check_undone(&self, args: &Revert) -> Result<(), Failure> {
+        let Some((first, _)) = args.undo else { return Ok(()) };
+        let Counts { restored, changed, deleted, already_reverted, left, .. } = &self.counts;
+        let advice = left.contains_key(&Reason::ChangedSince).then(|| {
+            let newest = self.written.map_or(self.unwritten_until, |(_, last)| last);
+            let preview = if is_stored(args) || args.only_deleted {
+                format!("this command without --yes, and with the range {first}..{newest} in --undo")
+            } else {
+                format!("`{}`", self.commands.undo(first, newest, /* is_exact */ false))
+            };
+            format!("To undo all the later writes there too, check the preview of {preview}.")
+        });
+
+        if restored + changed + deleted + already_reverted == 0 {
+            let failure = Failure::new(code::ERROR, "nothing can be undone: every key that differs is left as it is");
+            return Err(advice.into_iter().fold(failure, Failure::hint));
+        }
+        if let Some(advice) = advice {
+            eprintln!("{advice}");
+        }
+        Ok(())
     }
 
     pub(super) fn end(&self, is_complete: bool) -> Result<(), Failure> {

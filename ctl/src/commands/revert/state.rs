@@ -20,7 +20,7 @@ use conclave_storage::{
 };
 use conclave_wire::mvccpb::KeyValue;
 
-use super::{Commands, Job, Scope, backups, origin};
+use super::{Commands, Job, PREVIEW_FIRST, Scope, backups, origin};
 use crate::{
     cli::{RestoreTarget, Revert},
     client::{Client, Fault},
@@ -155,7 +155,7 @@ impl Store {
                 }
                 None => "Give no revision to use its latest state.".to_owned(),
             };
-            return Err(Failure::new(code::ERROR, text).hint(hint));
+            return Err(Failure::new(code::ERROR, text).hint(format!("{hint} {PREVIEW_FIRST}")));
         }
         let position = Position { revision: point.revision, compacted: point.compacted };
         Ok(Self { engine, position, revision, namespace, _scratch: scratch })

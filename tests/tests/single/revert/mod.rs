@@ -214,7 +214,7 @@ async fn the_printed_command_undoes_any_key_but_no_later_write() -> Result<()> {
         site.undo(&summary).await?;
         assert_eq!(site.value(key).await?, Some("wrong".into()));
         site.client.put(key, "later").await?;
-        site.undo(&summary).await?;
+        ensure!(site.undo(&summary).await.is_err_and(|error| error.to_string().contains("nothing can be undone")));
         assert_eq!(site.value(key).await?, Some("later".into()));
     }
     Ok(())

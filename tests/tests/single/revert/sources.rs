@@ -122,6 +122,7 @@ async fn backups_without_increments_are_chosen_by_time_or_revision() -> Result<(
 
     for (point, expected) in [(format!("--rev={too_old}"), "stored"), ("--to-index=9999".to_owned(), "wrong")] {
         let refused = run_async(site.command(&format!("revert k --from=backups {point}"))?).await?;
+        ensure!(refused.stderr.contains("later writes, so run it without --yes"), "{refused:?}");
         let advice = refused.stderr.split('`').nth(1).with_context(|| format!("{refused:?}"))?;
         site.revert(&format!("k --from=backups {advice}")).await?;
         assert_eq!(site.value("k").await?, Some(expected.into()), "{advice}");

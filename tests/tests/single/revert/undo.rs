@@ -102,6 +102,7 @@ async fn a_wrong_revision_fails_with_a_command_that_finds_the_right_one() -> Res
     for (flags, expected) in [
         (format!("--undo={outside}"), "changed nothing under"),
         (format!("--undo={outside}..{same}"), "changed nothing under"),
+        (format!("--undo={same}"), "the values before and after are equal"),
         (format!("--undo={mistake} --only-deleted"), "deleted nothing under"),
         (format!("--undo={compacted}"), "begins at revision 2"),
         ("--undo=1".to_owned(), "Replace --undo with --rev=1"),
@@ -118,10 +119,41 @@ async fn a_wrong_revision_fails_with_a_command_that_finds_the_right_one() -> Res
         ("--undo=3..", "such as 112"),
         ("--undo=4..3", "older revision comes first"),
         ("--undo=3 --rev=2", "--rev"),
+        ("--undo=5 --undo=4 --yes", "give --undo=4..5."),
+        ("--prefix=/a --prefix=/app/ --undo=5 --yes", "only one --prefix"),
     ] {
         site.refuse(&format!("revert /app/k {flags}"), expected).await?;
     }
     assert_eq!(site.revision().await?, mistake);
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_undo_that_only_leaves_keys_fails_and_leads_to_a_preview() -> Result<()> {
+    let site = Site::start(&[]).await?;
+    site.client.put("/app/k", "good").await?;
+    site.run("snapshot save old.db").await?;
+    let first = site.client.put("/app/k", "bad1").await?;
+    let second = site.client.put("/app/k", "bad2").await?;
+    for _ in 0..2 {
+        site.revert(&format!("--prefix=/app/ --undo={second}")).await?;
+    }
+
+    let refused = run_async(site.command(&format!("revert --prefix=/app/ --undo={first} --yes"))?).await?;
+    ensure!(!refused.status.success() && refused.stderr.contains("nothing can be undone"), "{refused:?}");
+    let preview = refused.stderr.split('`').nth(1).context("no command")?;
+    site.shell(preview).await?;
+    assert_eq!(site.value("/app/k").await?, Some("bad1".into()));
+    site.shell(&format!("{preview} --yes")).await?;
+    assert_eq!(site.value("/app/k").await?, Some("good".into()));
+
+    let older = format!("revert --prefix=/app/ --undo={second} --yes --snapshot=old.db");
+    site.refuse(&older, "later writes, so run it without --yes").await?;
+
+    let granted = site.run("lease grant 600").await?.stdout;
+    site.run(&format!("put /app/k bad --lease={}", granted.split(' ').nth(1).context("no lease")?)).await?;
+    let leased = format!("revert /app/k --undo={} --yes", site.revision().await?);
+    ensure!(site.refuse(&leased, "nothing can be undone").await?.contains("has or had a lease"));
     Ok(())
 }
 
