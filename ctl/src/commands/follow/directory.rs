@@ -13,7 +13,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File, TryLockError},
     io::{self, Read, Write},
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{MetadataExt, fchown},
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -68,6 +68,8 @@ pub(super) struct Directory {
     lock: File,
     ledger: Ledger,
     mode: u32,
+    /// The directory's group, if it has the setgid bit. Staged files do not inherit it if the bit was set later.
+    group: Option<u32>,
     /// Whether a batch has been applied. Permissions are corrected only by the first, so that the command may change them.
     is_settled: bool,
 }
@@ -77,6 +79,8 @@ pub(super) struct Outcome {
     pub(super) has_changed: bool,
     /// The names that could not be written, with the reason.
     pub(super) skipped: BTreeMap<Bytes, String>,
+    /// Whether one of them could be a file, and does not have its key's value.
+    pub(super) is_blocked: bool,
 }
 
 /// The entry that the directory has under a name.
@@ -109,7 +113,7 @@ impl Directory {
 
         let mut ledger = Ledger::open(&state, prefix)?;
         ledger.claim(is_new.then_some(ROOT))?;
-        Ok(Self { path: path.to_owned(), root, state, lock, ledger, mode, is_settled: false })
+        Ok(Self { path: path.to_owned(), root, state, lock, ledger, mode, group: None, is_settled: false })
     }
 
     /// Returns a locked, empty file for the command's standard input. If this process is killed, the command keeps the
@@ -125,6 +129,8 @@ impl Directory {
         if !named.is_ok_and(|named| (named.dev(), named.ino()) == (held.dev(), held.ino())) {
             return Err(io::Error::other("it was moved or removed"));
         }
+        let root = self.root.metadata()?;
+        self.group = Mode::from_raw_mode(root.mode()).contains(Mode::SGID).then_some(root.gid());
         if !self.is_settled {
             self.widen_directories()?;
         }
@@ -136,7 +142,7 @@ impl Directory {
                 Found::Own(parent, stat) if self.is_current(&parent, name, &stat, content) => {}
                 Found::Own(..) => writes.push((name, content, /* is_new */ false)),
                 Found::Vacant => writes.push((name, content, true)),
-                Found::Obstacle(errno) => self.skip(name, errno, &mut outcome)?,
+                Found::Obstacle(errno) => self.skip(name, content, errno, &mut outcome)?,
             }
         }
 
@@ -147,7 +153,7 @@ impl Directory {
             return Err(error);
         }
         outcome.has_changed = self.remove_obsolete(batch)?;
-        for (number, (name, _, is_new)) in writes.into_iter().enumerate() {
+        for (number, (name, content, is_new)) in writes.into_iter().enumerate() {
             let staged = format!("{STAGED_PREFIX}{number}");
             let Err(error) = self.put_in_place(&staged, name, is_new) else {
                 outcome.has_changed = true;
@@ -155,7 +161,7 @@ impl Directory {
             };
             // An old file that cannot be replaced is of another revision, so it cannot be skipped.
             let errno = Errno::from_io_error(&error).filter(|errno| is_new && ERRORS_OF_A_NAME.contains(errno));
-            self.skip(name, errno.ok_or_else(|| failed("write", name, error))?, &mut outcome)?;
+            self.skip(name, content, errno.ok_or_else(|| failed("write", name, error))?, &mut outcome)?;
             unlinkat(&self.state, staged, AtFlags::empty())?;
         }
 
@@ -164,7 +170,12 @@ impl Directory {
         Ok(outcome)
     }
 
-    fn skip(&mut self, name: &Bytes, errno: Errno, outcome: &mut Outcome) -> io::Result<()> {
+    fn skip(&mut self, name: &Bytes, content: &[u8], errno: Errno, outcome: &mut Outcome) -> io::Result<()> {
+        let is_impossible = matches!(errno, Errno::NAMETOOLONG | Errno::INVAL | Errno::ILSEQ);
+        // Another program's file with the right content does no harm yet. It is not claimed, so it is never removed.
+        let is_equal = self.open_parent(name).is_ok_and(|parent| has_content(&parent, name, content));
+        outcome.is_blocked |= !is_impossible && !is_equal;
+
         let reason = match errno {
             Errno::EXIST | Errno::ISDIR | Errno::NOTDIR | Errno::LOOP => {
                 "a file, link or directory that `follow` did not write is in its way; move that away".to_owned()
@@ -201,14 +212,8 @@ impl Directory {
     }
 
     fn is_current(&self, parent: &File, name: &[u8], stat: &Stat, content: &[u8]) -> bool {
-        let has_content = || {
-            let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-            let mut found = Vec::with_capacity(content.len());
-            openat(parent, last_component(name), flags, Mode::empty())
-                .is_ok_and(|file| File::from(file).read_to_end(&mut found).is_ok() && found == content)
-        };
-        let has_mode = self.is_settled || stat.st_mode & 0o777 == self.mode;
-        has_mode && usize::try_from(stat.st_size) == Ok(content.len()) && has_content()
+        let has_permissions = stat.st_mode & 0o777 == self.mode && self.group.is_none_or(|group| group == stat.st_gid);
+        (self.is_settled || has_permissions) && has_content(parent, name, content)
     }
 
     /// Writes and syncs the contents, so that a power failure after a rename cannot leave an empty file.
@@ -218,6 +223,7 @@ impl Directory {
             let mut file =
                 open_private(&self.state, &format!("{STAGED_PREFIX}{number}"), OFlags::WRONLY | OFlags::EXCL)?;
             file.write_all(content)?;
+            self.set_group(&file)?;
             fchmod(&file, Mode::from_raw_mode(self.mode))?;
             if syncs_each {
                 file.sync_all()?;
@@ -276,18 +282,42 @@ impl Directory {
         }
     }
 
-    /// Lets the readers of a wider `--mode` into the directories that an earlier run created.
+    fn set_group(&self, file: &File) -> io::Result<()> {
+        match self.group {
+            Some(group) if file.metadata()?.gid() != group => fchown(file, None, Some(group)).map_err(|error| {
+                io::Error::other(format!("cannot give a file the directory's group {group}: {error}"))
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Lets the readers of a wider `--mode` or a new group into the directories that an earlier run created.
     fn widen_directories(&self) -> io::Result<()> {
         for name in self.ledger.claims.iter().filter(|name| name.ends_with(b"/")) {
             // The last component of `a/` is empty, so its parent is `a`.
             let Ok(directory) = self.open_parent(if name == ROOT { b"" } else { name }) else { continue };
-            let (current, wanted) = (fstat(&directory)?.st_mode & 0o777, directory_mode(self.mode));
-            if current | wanted != current {
-                set_directory_mode(&directory, current | wanted)?;
+            self.set_group(&directory)?;
+            let current = fstat(&directory)?.st_mode & 0o7777;
+            let wanted = current | directory_mode(self.mode) | self.group.map_or(0, |_| Mode::SGID.bits());
+            if wanted != current {
+                fchmod(&directory, Mode::from_raw_mode(wanted))?;
             }
         }
         Ok(())
     }
+}
+
+/// Returns whether `name` is a regular file with this content. Nothing else is opened.
+fn has_content(parent: &File, name: &[u8], content: &[u8]) -> bool {
+    let is_candidate = statat(parent, last_component(name), AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|stat| {
+        FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
+            && usize::try_from(stat.st_size) == Ok(content.len())
+    });
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let mut found = Vec::new();
+    is_candidate
+        && openat(parent, last_component(name), flags, Mode::empty())
+            .is_ok_and(|file| File::from(file).read_to_end(&mut found).is_ok() && found == content)
 }
 
 fn last_component(name: &[u8]) -> &[u8] {

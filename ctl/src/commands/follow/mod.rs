@@ -183,7 +183,9 @@ impl Follower {
         if self.was_empty {
             self.wanted.mark_all();
             let text = format!(
-                "the prefix {} is empty or has no usable key; no file is removed and no command runs without --allow-empty",
+                "the prefix {} is empty or has no usable key; no file is removed and no command runs without \
+                 --allow-empty. After a mistaken delete, undo it before you put any key: once the prefix has a key, \
+                 the files of all missing keys are removed",
                 quote(&self.prefix)
             );
             return Err(Failure::new(code::ERROR, text));
@@ -223,7 +225,7 @@ impl Follower {
             let mut directory = directory.map_or_else(|| Directory::open(&path, mode, &prefix), Ok)?;
             directory.apply(&batch).map(|outcome| (directory, batch, outcome))
         };
-        let (directory, batch, Outcome { has_changed, mut skipped }) = spawn_blocking(write).await??;
+        let (directory, batch, Outcome { has_changed, mut skipped, is_blocked }) = spawn_blocking(write).await??;
         self.directory = Some(directory);
 
         skipped.extend(batch.shadowed);
@@ -237,6 +239,11 @@ impl Follower {
             self.skipped.remove(name);
         }
         self.skipped.extend(skipped);
+        if is_blocked && self.args.once {
+            return Err(io::Error::other(
+                "not every key's file is current; move away what blocks the skipped keys, or use an empty directory",
+            ));
+        }
         Ok(has_changed)
     }
 }

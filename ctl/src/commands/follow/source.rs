@@ -9,7 +9,7 @@ use conclave_client::{Backoff, Cache, CacheOptions, CacheUpdate, ChangeListener,
 use tokio::{
     sync::{mpsc, oneshot},
     task::spawn_local,
-    time::Instant,
+    time::{Instant, sleep},
 };
 
 use crate::{
@@ -22,6 +22,8 @@ use crate::{
 const MAX_BYTES: usize = 1 << 30;
 /// How often a lasting failure is reported.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+/// The pause between two reads that show whether the cluster still answers.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Reads the prefix and starts to watch it.
 pub(super) async fn subscribe(client: &Client, prefix: &Bytes) -> Result<ChangeListener, Error> {
@@ -47,13 +49,20 @@ impl Source {
 
     /// Waits for a change, and returns all changes since the previous call. Cancel safe.
     pub(super) async fn next(&mut self) -> CacheUpdate {
-        if let Some((changes, _)) = &mut self.current {
-            let Err(error) = changes.next().await else { return changes.take_update() };
+        let successor = loop {
+            let Some((changes, _)) = &mut self.current else { break self.subscriptions.recv().await };
+            let outcome = tokio::select! {
+                biased;
+                // After a failed probe, a listener is replaced although it has not stopped.
+                successor = self.subscriptions.recv() => break successor,
+                outcome = changes.next() => outcome,
+            };
+            let Err(error) = outcome else { return changes.take_update() };
             if let Some((_, stopped)) = self.current.take() {
                 let _ = stopped.send(error);
             }
-        }
-        match self.subscriptions.recv().await {
+        };
+        match successor {
             Some(subscription) => self.current.insert(subscription).0.take_update(),
             None => unreachable!("the connecting task runs for as long as the receiver exists"),
         }
@@ -61,20 +70,26 @@ impl Source {
 }
 
 async fn keep_subscribed(config: Config, prefix: Bytes, subscriptions: mpsc::Sender<Subscription>) {
-    let mut client = None;
+    let mut kept = None;
     let mut backoff = Backoff::default();
     let mut reported: Option<(String, Instant)> = None;
     loop {
-        let error = match attempt(&config, &mut client, &prefix).await {
-            Ok(changes) => {
+        let error = match attempt(&config, kept.take(), &prefix).await {
+            Ok((client, changes)) => {
                 if reported.take().is_some() {
                     notice(format_args!("{} can be read again", quote(&prefix)));
                 }
                 let (stopped, reason) = oneshot::channel();
                 let _ = subscriptions.send((changes, stopped)).await;
-                let Ok(error) = reason.await else { return };
-                // A member's restart is no outage, unless the next attempt fails too.
-                Some(error).filter(|error| !error.is_transient() && !matches!(error, Error::Compacted))
+                tokio::select! {
+                    reason = reason => {
+                        let Ok(error) = reason else { return };
+                        kept = Some(client);
+                        // A member's restart is no outage, unless the next attempt fails too.
+                        Some(error).filter(|error| !error.is_transient() && !matches!(error, Error::Compacted))
+                    }
+                    error = probe(&client, &prefix) => Some(error),
+                }
             }
             Err(error) => Some(error),
         };
@@ -97,13 +112,22 @@ async fn keep_subscribed(config: Config, prefix: Bytes, subscriptions: mpsc::Sen
     }
 }
 
-/// Keeps a client that works, because it knows which members to avoid. After a failure, a new one logs in afresh.
-async fn attempt(config: &Config, kept: &mut Option<Client>, prefix: &Bytes) -> Result<ChangeListener, Error> {
-    let client = match kept.take() {
+/// Returns when a read fails. A watch can stay open and silent in an outage, as behind a proxy or on a frozen member.
+async fn probe(client: &Client, prefix: &Bytes) -> Error {
+    loop {
+        sleep(PROBE_INTERVAL).await;
+        if let Err(error) = client.get(prefix.clone()).await {
+            return error;
+        }
+    }
+}
+
+/// Reuses a client that works, because it knows which members to avoid. After a failure, a new one logs in afresh.
+async fn attempt(config: &Config, kept: Option<Client>, prefix: &Bytes) -> Result<(Client, ChangeListener), Error> {
+    let client = match kept {
         Some(client) => client,
         None => config.connect().await?,
     };
     let changes = subscribe(&client, prefix).await?;
-    *kept = Some(client);
-    Ok(changes)
+    Ok((client, changes))
 }

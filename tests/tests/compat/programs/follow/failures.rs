@@ -1,9 +1,12 @@
 //! `follow` keeps its files through failures of the cluster, says so, and catches up.
 
-use std::fs;
+use std::{fs, process::Command};
 
 use anyhow::{Result, ensure};
-use conclave_tests::process::{Kind, Options, Server};
+use conclave_tests::{
+    drop_in::Started,
+    process::{Kind, Options, Server},
+};
 use rustix::process::Signal;
 
 use super::{Machine, files, read_files};
@@ -42,6 +45,36 @@ async fn the_files_outlast_an_outage_even_at_the_start() -> Result<()> {
     machine.restart(Kind::Conclave, "data").await?;
     let revision = machine.publish(&[("a", "2")]).await?;
     for job in [&running, &starting] {
+        job.wait_for(&format!("Applied revision {revision}"), 1).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_outage_that_leaves_the_watch_open_is_reported() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("a", "1")]).await?;
+    let mut proxy = Command::new(Kind::Conclave.program()?);
+    proxy.args(["grpc-proxy", "start", "--advertise-client-url="]);
+    proxy.args([format!("--listen-addr={}", machine.address), format!("--endpoints={}", machine.server.client)]);
+    let mut proxy = Started::new(proxy)?;
+    proxy.until("started gRPC proxy")?;
+    let proxied = "CONCLAVECTL_ENDPOINTS=$ADDRESS exec conclavectl follow /app/ --dir=second --command-timeout=1s";
+    let jobs = [machine.follow("--command-timeout=1s")?, machine.start(proxied)?];
+    for job in &jobs {
+        job.wait_for("Applied", 1).await?;
+    }
+
+    machine.server.pause(true)?;
+    for job in &jobs {
+        job.wait_for("keeping the last state", 1).await?;
+    }
+    machine.server.pause(false)?;
+    for job in &jobs {
+        job.wait_for("can be read again", 1).await?;
+    }
+    let revision = machine.publish(&[("a", "2")]).await?;
+    for job in &jobs {
         job.wait_for(&format!("Applied revision {revision}"), 1).await?;
     }
     Ok(())

@@ -55,10 +55,10 @@ async fn other_files_and_links_are_left_alone() -> Result<()> {
     let blocked = ["theirs", "link/file", "link/new", "file-link", "pipe"];
     machine.publish(&blocked.map(|name| (name, "ours"))).await?;
     machine.publish(&["shared/ours", "moved/file", "replaced", "reused"].map(|name| (name, "ours"))).await?;
-    let output = machine.finish(ONCE, 0).await?;
+    let output = machine.finish(ONCE, 1).await?;
     ensure!(blocked.iter().all(|name| output.contains(&format!("skipped the key \"/app/{name}\""))), "{output}");
     machine.unpublish("reused").await?;
-    machine.finish(ONCE, 0).await?;
+    machine.finish(ONCE, 1).await?;
 
     // Links and another program's file take the places of the follower's own.
     let swap = "rm -r out/moved out/replaced; ln -s ../outside out/moved; ln -s ../outside/file out/replaced
@@ -66,7 +66,7 @@ async fn other_files_and_links_are_left_alone() -> Result<()> {
     machine.finish(swap, 0).await?;
     machine.publish(&[("replaced", "new")]).await?;
     machine.unpublish("moved/file").await?;
-    machine.finish(ONCE, 0).await?;
+    machine.finish(ONCE, 1).await?;
     machine.client.delete(&Keys::prefix("/app/")).await?;
     machine.finish(&format!("{ONCE} --allow-empty"), 0).await?;
 
@@ -74,6 +74,41 @@ async fn other_files_and_links_are_left_alone() -> Result<()> {
     assert_eq!(read_files(&machine.path("out"))?, files(&theirs));
     assert_eq!(read_files(&machine.path("outside"))?, files(&[("file", "theirs")]));
     machine.finish("cd out; test -L link -a -L file-link -a -L moved -a -L replaced -a -p pipe", 0).await.map(drop)
+}
+
+#[tokio::test]
+async fn once_fails_before_the_command_if_another_file_has_a_stale_value() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("equal", "1"), ("stale", "2")]).await?;
+    machine.finish("mkdir out; printf 1 | tee out/equal out/stale", 0).await?;
+    let once = format!("{ONCE} -- touch ran");
+    let output = machine.finish(&once, 1).await?;
+    ensure!(output.contains("move away what blocks") && !machine.path("ran").exists(), "{output}");
+
+    machine.finish(&format!("rm out/stale; {once} && test -e ran"), 0).await?;
+    // The equal file still belongs to the other program.
+    machine.unpublish("equal").await?;
+    machine.finish(ONCE, 0).await?;
+    assert_eq!(read_files(&machine.path("out"))?, files(&[("equal", "1"), ("stale", "2")]));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_group_can_be_given_access_after_the_first_run() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("a/old", "1")]).await?;
+    machine.finish(&format!("{ONCE} --mode=0640"), 0).await?;
+    // Only root may choose a group that it is not in.
+    machine.finish("chgrp 33 out || chgrp $(id -G | awk '{print $NF}') out; chmod 2750 out", 0).await?;
+    machine.publish(&[("a/b/new", "2")]).await?;
+    machine.finish(&format!("{ONCE} --mode=0640"), 0).await?;
+
+    let group = fs::metadata(machine.path("out"))?.gid();
+    for (name, mode) in [("a", 0o2750), ("a/old", 0o640), ("a/b", 0o2750), ("a/b/new", 0o640)] {
+        let found = fs::metadata(machine.path("out").join(name))?;
+        assert_eq!((found.gid(), found.mode() & 0o7777), (group, mode), "{name}");
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -161,6 +161,18 @@ async fn an_empty_prefix_removes_no_file() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_put_into_an_emptied_prefix_removes_the_other_files_as_the_warning_says() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("a", "1")]).await?;
+    let job = machine.follow("")?;
+    job.wait_for("Applied", 1).await?;
+    machine.client.delete(&Keys::prefix("/app/")).await?;
+    job.wait_for("undo it before you put any key", 1).await?;
+    machine.publish(&[("b", "2")]).await?;
+    machine.wait_for_files(&[("b", "2")]).await
+}
+
+#[tokio::test]
 async fn keys_that_return_to_an_empty_prefix_are_applied_together() -> Result<()> {
     let machine = Machine::new().await?;
     machine.publish(&[("a", "1"), ("b", "2")]).await?;
