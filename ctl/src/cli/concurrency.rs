@@ -32,6 +32,10 @@ If the program is `conclavectl service register`, its --check is also this comma
 #[command(mut_args(|option| {
     if option.get_help_heading() == Some("With --check") { option.requires(Resettable::<clap::Id>::Reset) } else { option }
 }))]
+#[command(mut_arg("kill_after", |limit| limit.default_value(None).help(
+    "Time from a forwarded SIGTERM, SIGINT or SIGQUIT until the program is killed; 0 waits indefinitely \
+     [default: 10s, or the --drain and --kill-after of a nested registration]"
+)))]
 pub(crate) struct Lock {
     /// NAME, and optionally a program with its arguments
     #[arg(value_name = "NAME [PROGRAM ARG...]")]

@@ -10,7 +10,7 @@ use super::value;
 pub(crate) struct Supervision {
     /// Time from a forwarded SIGTERM, SIGINT or SIGQUIT until the program is killed; 0 waits indefinitely
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = value::duration)]
-    pub(crate) kill_after: Duration,
+    pub(crate) kill_after: Option<Duration>,
     /// Wait for every daemon that the program started, even for helpers such as gpg-agent, and even if it failed
     #[arg(long)]
     pub(crate) wait_for_daemons: bool,
@@ -23,4 +23,10 @@ pub(crate) struct Supervision {
     /// Whether the program is `service register`, which passes signals on to a program of its own.
     #[arg(skip)]
     pub(crate) is_nested: bool,
+    /// The part of `kill_after` that was added for a nested command's drain.
+    #[arg(skip)]
+    pub(crate) nested_drain: Duration,
+    /// The position in the command line of the program that messages name.
+    #[arg(skip)]
+    pub(crate) named_word: usize,
 }

@@ -150,7 +150,10 @@ pub(crate) struct ServiceInstance {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "With a program")]
 // No other machine waits for this program to end, so its graceful stop needs no limit.
-#[command(mut_arg("kill_after", |limit| limit.default_value("0")))]
+#[command(mut_arg("kill_after", |limit| limit.default_value(None).help(
+    "Time from a forwarded SIGTERM, SIGINT or SIGQUIT until the program is killed; 0 waits indefinitely \
+     [default: 0, or 10s under `lock`]"
+)))]
 pub(crate) struct ServiceProgram {
     /// Time from the instance's removal until the program gets a stop signal, in which callers learn of the removal
     /// [default: 2s, or 0 for the only instance under `lock`]

@@ -11,6 +11,7 @@
 //! Nothing depends on a proof. After any error or doubt, the session expires as usual.
 
 use std::{
+    env,
     fs::{self, DirBuilder, File},
     io::{self, Read, Write},
     os::{
@@ -33,7 +34,7 @@ use tempfile::NamedTempFile;
 use tokio::time::{sleep, timeout};
 
 use super::{run_marker, session::Holder};
-use crate::print::notice;
+use crate::{print::notice, supervisor::PROOF_FILE};
 
 /// A file system that other machines share may not share its locks, so only this kind counts.
 const TMPFS_MAGIC: FsWord = 0x0102_1994;
@@ -54,6 +55,8 @@ struct Record {
     key: Vec<u8>,
     token: i64,
     session: i64,
+    /// The key and the session of the latest record that a nested `service register` has noted.
+    instance: Option<(Vec<u8>, i64)>,
 }
 
 /// Tells a file from its copies, which nobody has ever locked.
@@ -131,6 +134,13 @@ impl DeathProof {
             return Ok(());
         }
 
+        // The nested command may have other credentials. If this fails, its record expires.
+        if let Some((key, session)) = record.instance
+            && client.get(key).await.is_ok_and(|kv| kv.is_some_and(|kv| kv.lease == session))
+        {
+            let _ = client.revoke_lease(session).await;
+        }
+
         // The marker goes first, because the next holder creates its own as soon as the session has ended.
         client.revoke_lease(self.marker).await?;
         client.revoke_lease(record.session).await?;
@@ -139,17 +149,23 @@ impl DeathProof {
     }
 
     /// Leaves the file for the next command, and keeps it locked until this process and its descendants have exited.
-    /// `found` is a read of the guard's key.
+    /// `found` is a read of the guard's key. Returns a path by which the program can open the file.
     ///
     /// Call this only after the wait for the run marker. Until then, an earlier holder's program may still be running.
-    pub(super) fn record(&self, guard: &Guard, found: &RangeResponse) -> io::Result<()> {
+    pub(super) fn record(&self, guard: &Guard, found: &RangeResponse) -> io::Result<PathBuf> {
         let session = found.kvs.first().ok_or(io::ErrorKind::NotFound)?.lease;
         self.prune_if_full()?;
 
         let mut file = NamedTempFile::new_in(self.directory_path())?;
         let origin = Origin::of(file.as_file())?;
-        let record =
-            Record { origin, cluster: cluster_of(found), key: guard.key().to_vec(), token: guard.token(), session };
+        let record = Record {
+            origin,
+            cluster: cluster_of(found),
+            key: guard.key().to_vec(),
+            token: guard.token(),
+            session,
+            instance: None,
+        };
         file.write_all(&serde_json::to_vec(&record)?)?;
 
         // The program gets a separate, read-only descriptor, so it can neither unlock nor change this process's.
@@ -160,8 +176,8 @@ impl DeathProof {
 
         // The file gets its name only once it is locked. Its descriptors are never closed.
         let own = file.persist(self.file_path())?;
-        let _ = (own.into_raw_fd(), inherited.into_raw_fd());
-        Ok(())
+        let _ = own.into_raw_fd();
+        Ok(PathBuf::from(format!("/proc/self/fd/{}", inherited.into_raw_fd())))
     }
 
     fn prune_if_full(&self) -> io::Result<()> {
@@ -177,6 +193,22 @@ impl DeathProof {
         }
         if list()?.count() < MAX_FILES { Ok(()) } else { Err(io::ErrorKind::QuotaExceeded.into()) }
     }
+}
+
+/// Adds the record that a nested command has just written to its lock's file, so that a proof ends that too.
+pub(super) async fn note_instance(client: &Client, service: &str, address: &str) -> Option<()> {
+    let path = env::var_os(PROOF_FILE)?;
+
+    // Further processes at this address have keys that end in `#LEASE`. Only a single key is certain to be this one's.
+    let key = format!("{service}/{address}");
+    let request = RangeRequest { range_end: format!("{key}$").into(), key: key.into(), limit: 2, ..Default::default() };
+    let found = timeout(REVOCATION_TIMEOUT, client.range(request)).await.ok()?.ok()?;
+    let [own] = &found.kvs[..] else { return None };
+
+    // The file must keep its inode and its locks. Half a record proves nothing.
+    let mut record: Record = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
+    record.instance = Some((own.key.to_vec(), own.lease));
+    fs::write(path, serde_json::to_vec(&record).ok()?).ok()
 }
 
 fn cluster_of(response: &RangeResponse) -> u64 {

@@ -29,6 +29,7 @@ use crate::{
 };
 
 const EXPIRED: &str = "session expired";
+const DEFAULT_KILL_AFTER: Duration = Duration::from_secs(10);
 const DEFAULT_START_PERIOD: Duration = Duration::from_secs(60);
 /// The end of a wait of this length is reported, as the wait itself is.
 const NOTABLE_WAIT: Duration = Duration::from_secs(1);
@@ -41,10 +42,18 @@ pub(super) async fn run(globals: &Globals, mut args: Lock) -> Result<(), Failure
     let check = health_check(&args, registration.as_ref())?;
     if let Some(ServiceInstance { program, .. }) = registration {
         args.supervision.is_nested = true;
+        args.supervision.named_word = words.len() - program.words.len();
+        if args.supervision.kill_after.is_none() {
+            let limit = program.supervision.kill_after.unwrap_or(DEFAULT_KILL_AFTER);
+            args.supervision.nested_drain = program.drain();
+            args.supervision.kill_after =
+                Some(if limit.is_zero() { limit } else { limit.saturating_add(program.drain()) });
+        }
         args.pass_quit |= program.pass_quit;
         // A program that the nested command still shows as starting must not be stopped by default.
         args.start_period.get_or_insert(program.start_period.max(DEFAULT_START_PERIOD));
     }
+    args.supervision.kill_after.get_or_insert(DEFAULT_KILL_AFTER);
 
     let invocation = Invocation::new(globals)?;
     let stop = Stop::for_command(/* has_program */ !words.is_empty())?.passing_quit(args.pass_quit);
@@ -70,7 +79,11 @@ pub(super) fn health_check(
         };
         return ProgramCheck::new(&target, &args.probing.for_lock(None)).map(Some);
     }
-    if let Some(ServiceInstance { check: Some(target), probing, .. }) = registration {
+    if let Some(ServiceInstance { check: Some(target), probing, program, .. }) = registration {
+        if program.stop_after.is_some() {
+            return Err(Failure::bad_args("--stop-after has no effect here, because `lock` adopts the check")
+                .hint("`lock` stops a failing program itself. To delay that, raise --failures-before-critical."));
+        }
         return ProgramCheck::new(target, &args.probing.for_lock(Some(probing))).map(Some);
     }
 
@@ -150,15 +163,13 @@ async fn hold(
     }
 
     let prepare = |command: &mut Command| {
-        if let Some(proof) = &death_proof {
-            // Without the file, a successor only waits longer.
-            let _ = proof.record(&guard, &found);
-        }
+        // Without the file, a successor only waits longer.
+        let proof_file = death_proof.as_ref().and_then(|proof| proof.record(&guard, &found).ok());
         command.env("ETCD_LOCK_KEY", OsStr::from_bytes(guard.key()));
         command.env("ETCD_LOCK_REV", guard.revision().to_string());
         command.env("CONCLAVE_LOCK_TOKEN", guard.token().to_string());
         if args.supervision.is_nested {
-            nested::mark(command, args.pass_quit);
+            nested::mark(command, args.pass_quit, proof_file);
         }
     };
     let check_failed = async {

@@ -2,13 +2,15 @@
 //!
 //! This applies only if `lock` runs that command directly. A script in between may register any number of instances.
 
-use std::{env, ffi::OsString, process::Command};
+use std::{env, ffi::OsString, io, path::PathBuf, process::Command};
+
+use tokio::signal::unix::{self, SignalKind};
 
 use super::program;
 use crate::{
     cli::{self, Read, Service, ServiceInstance},
     failure::Failure,
-    supervisor::UNDER_LOCK,
+    supervisor::{LAST_CALL, PROOF_FILE, UNDER_LOCK},
 };
 
 /// The value of [`UNDER_LOCK`] if `--pass-quit` applies. The two commands must agree on the stop signals.
@@ -32,13 +34,19 @@ pub(super) fn registration(words: &[OsString]) -> Result<Option<ServiceInstance>
 }
 
 /// Tells the nested command that it runs under a lock.
-pub(super) fn mark(command: &mut Command, passes_quit: bool) {
+pub(super) fn mark(command: &mut Command, passes_quit: bool, proof_file: Option<PathBuf>) {
+    command.envs(proof_file.map(|path| (PROOF_FILE, path)));
     command.env(UNDER_LOCK, if passes_quit { PASS_QUIT } else { "true" });
 }
 
 /// Whether `lock` runs this command directly.
 pub(super) fn is_under_lock() -> bool {
     env::var_os(UNDER_LOCK).is_some()
+}
+
+/// Receives the lock's warning that it is about to kill this command and its program.
+pub(super) fn last_calls() -> io::Result<unix::Signal> {
+    unix::signal(SignalKind::from_raw(LAST_CALL.as_raw()))
 }
 
 pub(super) fn lock_passes_quit() -> bool {

@@ -101,7 +101,7 @@ pub(super) async fn supervise(
     tokio::select! {
         biased;
         signal = holder.stop.next_request() => return Ok(ExitStatus::from_raw(signal.as_raw())),
-        () = holder.current.at_risk(holding, SIGTERM_TTL_DIVISOR) => return Err(unprotected(argv, "not started")),
+        () = holder.current.at_risk(holding, SIGTERM_TTL_DIVISOR) => return Err(unprotected(&argv[options.named_word..], "not started")),
         () = marker.acquire() => {}
     }
 
@@ -121,7 +121,7 @@ pub(super) fn start(
     prepare: impl FnOnce(&mut Command),
 ) -> Result<Running, Failure> {
     Tree::spawn(argv, deadline, prepare)
-        .and_then(|tree| Running::new(tree, quote(argv[0].as_encoded_bytes()), options))
+        .and_then(|tree| Running::new(tree, quote(argv[options.named_word].as_encoded_bytes()), options))
         .map_err(|error| cannot_run(argv, &error))
 }
 
@@ -147,6 +147,8 @@ async fn run(
         holder.stop.receive_ignored()?;
     }
 
+    // From here on, messages name the user's program, and not a nested command.
+    let argv = &argv[options.named_word..];
     let mut at_risk = pin!(session.at_risk(holding, SIGTERM_TTL_DIVISOR));
     let mut check_failed = pin!(check_failed);
     let mut is_unhealthy = false;

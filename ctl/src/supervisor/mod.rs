@@ -50,6 +50,10 @@ use watchdog::Report;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The variable by which `lock` tells `service register` that it is its program. No further process inherits it.
 pub(crate) const UNDER_LOCK: &str = "CONCLAVE_UNDER_LOCK";
+/// The variable with the path of the lock's proof of death, if it has one. It reaches as far as [`UNDER_LOCK`].
+pub(crate) const PROOF_FILE: &str = "CONCLAVE_PROOF_FILE";
+/// Tells a nested command that its lock is about to kill it. A process that does not expect this signal ignores it.
+pub(crate) const LAST_CALL: Signal = Signal::URG;
 
 /// Runs a program that holds no lock, and blocks until it exits. `prepare` sets its environment, input and output.
 ///
@@ -113,7 +117,7 @@ fn spawn_watchdog(
     let mut command = Command::new("/proc/self/exe");
     command.arg0("conclave-watchdog").args([watchdog::FLAG, mode]);
     command.arg(std::process::id().to_string()).arg(report.as_raw_fd().to_string()).args(words);
-    command.env_remove(crate::client::EARLIER_PASSWORDS).env_remove(UNDER_LOCK);
+    command.env_remove(crate::client::EARLIER_PASSWORDS).env_remove(UNDER_LOCK).env_remove(PROOF_FILE);
     prepare(&mut command);
     Ok((command.spawn()?, report))
 }

@@ -9,17 +9,17 @@
 //! - If it was asked to stop, or died of a signal, each orphan gets SIGTERM. The run ends when no process remains.
 
 use std::{
-    io,
+    io, mem,
     os::unix::process::ExitStatusExt,
     process::ExitStatus,
     time::{Duration, Instant},
 };
 
-use rustix::process::{Pid, Signal};
+use rustix::process::Signal;
 use tokio::time::sleep;
 
 use super::{
-    Stop, Tree, descendants,
+    LAST_CALL, Stop, Tree,
     leftovers::{Leftovers, is_helper, without_ssh_proxies},
     processes::{Process, send_signal},
     signals::Terminal,
@@ -36,6 +36,8 @@ const WARNING_DELAY: Duration = Duration::from_secs(1);
 /// The longest `--kill-after` for a program that has failed its check, and so may never react to a signal. It also applies
 /// after a time limit, if `--kill-after` has none.
 const UNHEALTHY_KILL_AFTER: Duration = Duration::from_secs(10);
+/// However short `--kill-after` is, a nested command needs this long to pass a signal on.
+const MIN_NESTED_WARNING: Duration = Duration::from_millis(500);
 
 pub(crate) enum Event {
     /// A signal that asks the program to stop. The caller passes it to [`Running::forward`].
@@ -50,6 +52,8 @@ pub(crate) struct Running {
     /// The program's name, quoted for messages.
     name: String,
     options: Supervision,
+    /// Zero means no limit.
+    kill_after: Duration,
     terminal: Terminal,
     /// The end of the time limit, until it has been enforced.
     stop_at: Option<Instant>,
@@ -73,6 +77,7 @@ impl Running {
             tree,
             name,
             options,
+            kill_after: options.kill_after.unwrap_or_default(),
             terminal: Terminal::new()?,
             stop_at: options.time_limit.and_then(|limit| Instant::now().checked_add(limit)),
             is_stopping: false,
@@ -99,8 +104,9 @@ impl Running {
 
     /// Asks a program that has failed its health check to stop. The next steps kill it if it does not.
     pub(crate) fn stop_unhealthy(&mut self) {
-        if self.options.kill_after.is_zero() || self.options.kill_after > UNHEALTHY_KILL_AFTER {
-            self.options.kill_after = UNHEALTHY_KILL_AFTER;
+        if self.kill_after.is_zero() || self.kill_after > UNHEALTHY_KILL_AFTER {
+            self.kill_after = UNHEALTHY_KILL_AFTER;
+            self.options.nested_drain = Duration::ZERO;
         }
         self.forward(Signal::TERM);
     }
@@ -110,8 +116,8 @@ impl Running {
             return;
         }
         warn(format_args!("{} has reached --time-limit; stopping it", self.name));
-        if self.options.kill_after.is_zero() {
-            self.options.kill_after = UNHEALTHY_KILL_AFTER;
+        if self.kill_after.is_zero() {
+            self.kill_after = UNHEALTHY_KILL_AFTER;
         }
         // The run has failed, even if the program answers the signal with exit code 0.
         self.interrupted_by.get_or_insert(Signal::TERM);
@@ -227,11 +233,12 @@ impl Running {
 
     /// Each call kills again, because a process can fork between being listed and being killed.
     fn kill_if_overdue(&mut self) {
-        let limit = self.options.kill_after;
+        let limit = self.kill_after;
         let Some(start) = self.kill_timer_start.filter(|_| !limit.is_zero()) else { return };
         let remaining = limit.saturating_sub(start.elapsed());
         if !remaining.is_zero() {
-            if !self.has_asked_all && remaining <= limit / 3 {
+            let warning_time = limit.saturating_sub(self.options.nested_drain) / 3;
+            if remaining <= warning_time || (self.options.is_nested && remaining <= MIN_NESTED_WARNING) {
                 self.ask_all_to_stop();
             }
             return;
@@ -244,16 +251,17 @@ impl Running {
     }
 
     /// A shell does not pass a signal on to its foreground command, and runs its trap only after that has ended.
-    fn ask_all_to_stop(&mut self) {
-        self.has_asked_all = true;
-        let mut asked_pids = self.asked_pids.clone();
-        // A nested command has asked its own program. That is a child of its watchdog.
-        for watchdog in self.tree.nested_command().map(|command| children_of(&command)).unwrap_or_default() {
-            asked_pids.push(watchdog.pid);
-            asked_pids.extend(children_of(&watchdog).iter().map(|process| process.pid));
+    pub(crate) fn ask_all_to_stop(&mut self) {
+        if mem::replace(&mut self.has_asked_all, true) {
+            return;
+        }
+        // Only a nested command knows which of its processes it has asked already.
+        if let Some(command) = self.tree.nested_command() {
+            command.signal(LAST_CALL);
+            return;
         }
         self.tree.for_each_process(|pid| {
-            if !asked_pids.contains(&pid) {
+            if !self.asked_pids.contains(&pid) {
                 send_signal(pid, Signal::TERM);
                 self.interrupted_by = Some(Signal::TERM);
             }
@@ -281,10 +289,6 @@ impl Running {
             _ => status,
         }
     }
-}
-
-fn children_of(process: &Process) -> Vec<Process> {
-    Pid::from_raw(process.pid).map(descendants::children).unwrap_or_default()
 }
 
 fn describe(process: &Process) -> String {

@@ -4,11 +4,15 @@
 
 use std::{
     cell::{Cell, RefCell},
+    convert::Infallible,
     future::pending,
+    os::unix::process::ExitStatusExt,
+    process::ExitStatus,
     time::Duration,
 };
 
 use conclave_client::{Client, Code, Error, Record, registry::Absence};
+use rustix::process::Signal;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -16,7 +20,7 @@ use tokio::{
 
 use crate::{
     cli::ServiceInstance,
-    commands::program_check::ProgramCheck,
+    commands::{nested, program, program_check::ProgramCheck},
     failure::{Failure, code},
     print::{escaped, notice, quote, warn},
 };
@@ -33,6 +37,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_REASON_AGE: Duration = Duration::from_secs(30);
 /// A check's output may be longer than the cluster's limit for a request.
 const MAX_REASON_BYTES: usize = 1_024;
+/// Starts the last reason of a program that has failed from its start. The next command recognizes a crash loop by it.
+const NEVER_SERVED: &str = "stopped without ever serving: ";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Phase {
@@ -55,6 +61,9 @@ pub(super) struct Reporter<'a> {
     /// The cluster may have a report.
     is_reported: Cell<bool>,
     has_warned: Cell<bool>,
+    has_served: Cell<bool>,
+    /// The reason, while the program itself is failing.
+    failure: RefCell<Option<String>>,
 }
 
 impl<'a> Reporter<'a> {
@@ -67,17 +76,23 @@ impl<'a> Reporter<'a> {
             maintenance: RefCell::default(),
             is_reported: Cell::default(),
             has_warned: Cell::default(),
+            has_served: Cell::default(),
+            failure: RefCell::default(),
         }
     }
 
     /// Waits until a program that can serve is not in maintenance. [`Self::run`] must be polled meanwhile.
     pub(super) async fn until_admitted(&self, refusal: Option<String>) {
+        self.has_served.set(true);
+        self.failure.take();
         self.phase.send_replace(Phase::Ready(refusal));
         // This cannot fail, because `self` holds the sender.
         let _ = self.phase.subscribe().wait_for(|phase| *phase == Phase::Admitted).await;
     }
 
     pub(super) fn registered(&self) {
+        // An earlier command may have left a report.
+        self.is_reported.set(true);
         self.phase.send_replace(Phase::Registered);
     }
 
@@ -85,9 +100,51 @@ impl<'a> Reporter<'a> {
         self.phase.send_replace(Phase::Failing);
     }
 
-    /// Removes the report after the program has ended.
+    /// Notes that the program has ended without a request from this command.
+    pub(super) fn exited(&self, status: ExitStatus) {
+        let was_stopped = matches!(status.signal().and_then(Signal::from_named_raw), Some(Signal::TERM | Signal::INT));
+        if let Err(failure) = program::check_status(status)
+            && !was_stopped
+            && !self.has_served.get()
+        {
+            self.failure.replace(Some(failure.text().to_owned()));
+        }
+    }
+
+    /// Keeps a failing program visible while it is being stopped, and reports any other that outlasts `limit`.
+    pub(super) async fn follow_stop(&self, limit: Duration) -> Infallible {
+        let reason = self.last_reason();
+        if reason.is_none() {
+            sleep(limit).await;
+        }
+        loop {
+            self.report(Absence::Failing, reason.as_deref().unwrap_or("the program has not stopped")).await;
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+
+    /// Removes the report after the program has ended. That of a failing program is left to expire, so that a restart
+    /// does not hide it.
     pub(super) async fn end(&self) {
-        let _ = timeout(END_TIMEOUT, self.remove()).await;
+        match self.last_reason() {
+            Some(reason) => drop(timeout(END_TIMEOUT, self.report(Absence::Failing, &reason)).await),
+            None => drop(timeout(END_TIMEOUT, self.remove()).await),
+        }
+    }
+
+    fn last_reason(&self) -> Option<String> {
+        let prefix = if self.has_served.get() { "" } else { NEVER_SERVED };
+        self.failure.borrow().as_ref().map(|reason| format!("{prefix}{reason}"))
+    }
+
+    /// Whether the previous program has just ended without ever serving. A leader's may have had another address.
+    async fn is_in_crash_loop(&self) -> bool {
+        let registry = self.client.registry();
+        let Ok(Ok(instances)) = timeout(REPORT_TIMEOUT, registry.instances(&self.args.service)).await else {
+            return false;
+        };
+        let previous = instances.iter().filter(|other| nested::is_under_lock() || other.id == self.record.address);
+        previous.flat_map(|other| &other.checks).any(|check| check.output.starts_with(NEVER_SERVED))
     }
 
     /// Keeps the cluster informed. Returns only when the program must be stopped because of `--stop-after`.
@@ -110,11 +167,13 @@ impl<'a> Reporter<'a> {
             Phase::Starting => {
                 let start = async {
                     sleep(FIRST_REPORT_DELAY).await;
-                    self.report_probes(Absence::Starting, check, None).await
+                    let absence = if self.is_in_crash_loop().await { Absence::Failing } else { Absence::Starting };
+                    self.report_probes(absence, check, None).await
                 };
                 // Without a limit, the reports end only with the start period.
                 let _ = timeout(self.args.program.start_period, start).await;
-                self.fail(check).await
+                self.phase.send_replace(Phase::Failing);
+                pending().await
             }
             Phase::Failing => self.fail(check).await,
             Phase::Ready(refusal) => {
@@ -154,6 +213,9 @@ impl<'a> Reporter<'a> {
         loop {
             if reason_at.elapsed() >= (began.elapsed() / 4).min(MAX_REASON_AGE) {
                 (reason, reason_at) = (latest_reason(), Instant::now());
+            }
+            if *self.phase.borrow() == Phase::Failing {
+                self.failure.replace(Some(reason.clone()));
             }
             let is_in_maintenance = self.report(absence, &reason).await;
 

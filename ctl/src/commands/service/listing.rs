@@ -12,6 +12,7 @@ use super::absence::Reporter;
 use crate::{
     cli::ServiceInstance,
     client::Config,
+    commands::death_proof,
     failure::Failure,
     print::{escaped, library_log, notice, warn},
     server_error::ServerError,
@@ -75,6 +76,7 @@ impl<'a> Listing<'a> {
             backoff.wait().await;
         }
         self.absence.registered();
+        death_proof::note_instance(self.client, &self.args.service, &self.record.address).await;
 
         // Standard output belongs to the program.
         notice(escaped(&format!("Registered {} as an instance of {}", self.record.address, self.args.service)));

@@ -16,6 +16,7 @@ use reqwest::Url;
 use rustix::process::Signal;
 use tokio::{
     net::{TcpStream, UnixStream},
+    signal::unix,
     time::{Instant, sleep, timeout},
 };
 
@@ -45,6 +46,7 @@ pub(super) async fn run(
     let options = &args.program;
     let mut signals = signals.passing_quit(options.pass_quit || nested::lock_passes_quit());
     let readiness = InstanceReadiness::new(args.ready_url.as_ref()).await?;
+    let mut last_calls = nested::last_calls()?;
     notices::write_in_background()?;
     let mut running = program::start(&options.words, options.supervision, /* deadline */ None, hide_systemd)?;
     signals.receive_ignored()?;
@@ -68,12 +70,33 @@ pub(super) async fn run(
     };
 
     readiness.fail();
-    listing.withdraw().await;
-    if matches!(event, Some(Event::StopSignal(_))) && !listing.remaining_drain().is_zero() {
-        let _ = timeout(listing.remaining_drain(), drain(client, args, &mut running)).await;
+    if let Some(Event::Ended(Ok(status))) = &event {
+        absence.exited(*status);
     }
-
-    let ended = finish(&mut running, &mut signals, event).await;
+    let stop = async {
+        let leave = async {
+            listing.withdraw().await;
+            if matches!(event, Some(Event::StopSignal(_))) && !listing.remaining_drain().is_zero() {
+                let _ = timeout(listing.remaining_drain(), drain(client, args, &mut running)).await;
+            }
+        };
+        // The program must get its signal before the lock kills it.
+        let is_urgent = tokio::select! {
+            biased;
+            () = leave => false,
+            _ = last_calls.recv() => true,
+        };
+        let ended = finish(&mut running, &mut signals, event, is_urgent, &mut last_calls).await;
+        if is_urgent {
+            listing.withdraw().await;
+        }
+        ended
+    };
+    let ended = tokio::select! {
+        biased;
+        ended = stop => ended,
+        never = absence.follow_stop(options.drain().saturating_add(STOP_WARNING_DELAY)) => match never {},
+    };
     match refusal {
         Some(failure) => Err(failure),
         None => program::exit_like(ended.map_err(|error| program::cannot_run(&options.words, &error))?),
@@ -115,8 +138,14 @@ async fn serve(running: &mut Running, signals: &mut Stop) -> Option<Event> {
     }
 }
 
-/// Handles `event` and the later ones, until the run is over.
-async fn finish(running: &mut Running, signals: &mut Stop, mut event: Option<Event>) -> io::Result<ExitStatus> {
+/// Handles `event` and the later ones, until the run is over. `is_urgent` says that the last call has come already.
+async fn finish(
+    running: &mut Running,
+    signals: &mut Stop,
+    mut event: Option<Event>,
+    mut is_urgent: bool,
+    last_calls: &mut unix::Signal,
+) -> io::Result<ExitStatus> {
     let mut warn_at = Some(Instant::now() + STOP_WARNING_DELAY);
     loop {
         match event {
@@ -124,13 +153,22 @@ async fn finish(running: &mut Running, signals: &mut Stop, mut event: Option<Eve
             Some(Event::Ended(ended)) => return ended,
             None => {}
         }
+        if is_urgent {
+            running.ask_all_to_stop();
+        }
         if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
             warn(format_args!(
                 "the program has not stopped; waiting for it, while its instance stays withdrawn. --kill-after limits \
                  the wait, and --pass-quit keeps a program listed that continues after SIGQUIT"
             ));
         }
-        event = running.step(signals).await;
+        event = tokio::select! {
+            event = running.step(signals) => event,
+            _ = last_calls.recv() => {
+                is_urgent = true;
+                None
+            }
+        };
     }
 }
 

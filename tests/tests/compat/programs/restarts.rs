@@ -8,10 +8,11 @@ use std::{
     os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
     process::Command,
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_client::Keys;
+use conclave_client::{Keys, Put};
 use conclave_tests::{
     cluster::eventually,
     drop_in::Started,
@@ -123,6 +124,27 @@ async fn each_restart_hands_the_lock_to_the_standby() -> Result<()> {
         (leader, standby) = (standby, restarted);
     }
     assert_eq!(fs::read_dir(pod.directory())?.count(), 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_proof_ends_the_nested_registration_but_no_later_one() -> Result<()> {
+    const KEY: &str = "site/127.0.0.1:1";
+
+    for is_replaced in [false, true] {
+        let pod = Pod::new().await?;
+        let client = &pod.machine.client;
+        let leader = pod.lead(&format!("{LOCK} -- conclavectl service register site 127.0.0.1:1 --no-wait")).await?;
+        leader.wait_for("Registered", 1).await?;
+        kill(leader).await?;
+        if is_replaced {
+            let lease = client.grant_lease(Duration::from_secs(600)).await?;
+            client.transaction().then(Put::new(KEY, "{}").lease(lease)).commit().await?;
+        }
+
+        pod.ensure_proof(LOCK).await?;
+        assert_eq!(client.get(KEY).await?.is_some(), is_replaced);
+    }
     Ok(())
 }
 

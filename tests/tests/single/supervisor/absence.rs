@@ -84,7 +84,44 @@ async fn a_starting_or_failing_program_is_shown_but_gets_no_traffic() -> Result<
 
     kill_process(service.program().await?, Signal::KILL)?;
     assert_eq!(service.exit_code()?, Some(137));
-    wait_for_keys(&client, "conclave/absent/", 0).await.map(drop)
+    wait_for_output(&ctl, "service health web", "program critical: HTTP 404").await
+}
+
+#[tokio::test]
+async fn a_crash_loop_stays_critical_and_a_clean_stop_leaves_nothing() -> Result<()> {
+    let (server, client, ctl) = start().await?;
+    let web = WebServer::new()?;
+    let args = ["service", "register", "web", &web.address.to_string()];
+    assert_eq!(Running::start(&server, &args, "exit 3")?.exit_code()?, Some(3));
+    wait_for_output(&ctl, "service health web", "critical: stopped without ever serving: exit status 3").await?;
+
+    let mut stopped = register(&server, &web, &[], &["--start-period=0s", "--stop-after=100ms"])?;
+    assert_eq!(stopped.exit_code()?, Some(75));
+    let health = run(&ctl, "service health web")?;
+    ensure!(health.contains("critical: stopped without ever serving: ") && !health.contains("status 3"), "{health}");
+
+    // The first start follows a failure, and the second a clean stop.
+    for expected in ["program critical: HTTP 404", "program starting: HTTP 404"] {
+        let mut restarted = register(&server, &web, &[], &["--start-period=1h"])?;
+        wait_for_output(&ctl, "service health web", expected).await?;
+        restarted.signal(Signal::TERM)?;
+        restarted.exit_code()?;
+        assert_eq!(client.list(&Keys::prefix("conclave/absent/")).await?.kvs, []);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_failing_program_is_shown_while_it_ignores_the_request_to_stop() -> Result<()> {
+    let (server, _, ctl) = start().await?;
+    let program = "sh -c 'trap \"\" TERM; echo started >&2; exec sleep 600'";
+    let line = format!("exec $CTL service register web 127.0.0.1:1 --start-period=0s -- {program}");
+    let service = Running::shell(&server, &line)?;
+    service.wait_for_log("started").await?;
+    wait_for_output(&ctl, "service health web", "program critical").await?;
+
+    service.signal(Signal::TERM)?;
+    wait_for_output(&ctl, "service health web", "stopped without ever serving").await
 }
 
 #[tokio::test]

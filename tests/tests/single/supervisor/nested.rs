@@ -124,6 +124,41 @@ while True: signal.pause()";
 }
 
 #[tokio::test]
+async fn a_short_limit_of_the_lock_ends_the_drain_in_time_for_term() -> Result<()> {
+    const PROGRAM: &str = "python3 -c \"import signal, sys
+signal.signal(signal.SIGTERM, lambda *_: print('term', file=sys.stderr, flush=True))
+print('started', file=sys.stderr, flush=True)
+while True: signal.pause()\"";
+
+    let (server, ..) = start().await?;
+    let line = format!("exec $CTL lock l --kill-after=4s -- {REGISTER} --drain=1h -- {PROGRAM}");
+    let mut leader = Running::shell(&server, &line)?;
+    leader.wait_for_log("Registered").await?;
+    leader.wait_for_log("started").await?;
+    leader.signal(Signal::TERM)?;
+
+    assert_eq!(leader.exit_code()?, Some(137));
+    let log = leader.log()?;
+    assert_eq!(log.lines().filter(|line| *line == "term").count(), 1, "{log}");
+    ensure!(log.contains("\"python3\" did not stop"), "{log}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_lock_leaves_a_nested_program_its_own_time_to_stop() -> Result<()> {
+    const PROGRAM: &str = "sh -c 'trap \"sleep 13; exit 7\" TERM; echo started >&2; while true; do sleep 0.1; done'";
+
+    let (server, ..) = start().await?;
+    let mut leader = Running::shell(&server, &format!("exec $CTL lock l -- {REGISTER} --kill-after=1h -- {PROGRAM}"))?;
+    leader.wait_for_log("started").await?;
+    leader.signal(Signal::TERM)?;
+    assert_eq!(leader.exit_code()?, Some(7));
+
+    let line = format!("exec $CTL lock l -- {REGISTER} --check=/health --stop-after=2m -- true");
+    Running::shell(&server, &line)?.wait_for_log("--stop-after has no effect").await
+}
+
+#[tokio::test]
 async fn only_a_leader_that_is_alone_and_nested_directly_skips_its_drain() -> Result<()> {
     const PROGRAM: &str = "sh -c 'echo started $CONCLAVE_UNDER_LOCK. >&2; exec sleep 600'";
 
