@@ -49,7 +49,7 @@ pub(crate) struct Lock {
     /// Exit with code 73 if the lock is not granted within this time [default: wait indefinitely]
     #[arg(long, value_name = "DURATION", value_parser = value::duration)]
     pub(crate) wait: Option<Duration>,
-    /// Serve a readiness probe that passes while the lock is held or awaited, such as `http://0.0.0.0:8081`
+    /// Serve a readiness probe that passes while the lock is held or awaited, such as `http://0.0.0.0:8081`, and wait for a cluster that is down
     #[arg(long, value_name = "URL", value_parser = http_url)]
     pub(crate) ready_url: Option<Url>,
     /// Stop the program if this health check fails: http(s)://HOST:PORT/PATH, tcp://HOST:PORT, grpc://HOST:PORT or exec:COMMAND

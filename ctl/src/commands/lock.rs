@@ -19,7 +19,9 @@ use super::{
     death_proof::DeathProof,
     nested, preflight, program,
     program_check::ProgramCheck,
+    readiness::Readiness,
     session::{Holder, Holding, Stop},
+    standby::outlast_outage,
 };
 use crate::{
     cli::{Globals, Lock, Probing, ServiceInstance},
@@ -57,9 +59,22 @@ pub(super) async fn run(globals: &Globals, mut args: Lock) -> Result<(), Failure
 
     let invocation = Invocation::new(globals)?;
     let stop = Stop::for_command(/* has_program */ !words.is_empty())?.passing_quit(args.pass_quit);
-    let login_deadline = wait_limit(&args).map_or(Deadline::NEVER, Deadline::after);
-    let mut holder = Holder::with_stop(&invocation, args.ttl, stop.subscribe()?, login_deadline).await?;
-    let done = hold(&invocation, &mut holder, stop, bytes(name.clone()), words, &args, check).await;
+    let readiness = Readiness::default();
+    let reports_readiness = args.ready_url.is_some() || systemd::is_listening();
+    if reports_readiness {
+        readiness.announce(args.ready_url.as_ref()).await?;
+    }
+
+    let deadline = wait_limit(&args).map_or(Deadline::NEVER, Deadline::after);
+    let open_session = async || Holder::with_stop(&invocation, args.ttl, stop.subscribe()?, deadline).await;
+    let mut holder = Holder { readiness, ..outlast_outage(&args, &stop, deadline, open_session).await? };
+    let done = async {
+        if reports_readiness {
+            outlast_outage(&args, &stop, deadline, async || Box::pin(preflight::check(words)).await).await?;
+        }
+        hold(&invocation, &mut holder, stop, bytes(name.clone()), words, &args, check).await
+    }
+    .await;
     holder.close().await;
     done
 }
@@ -129,11 +144,6 @@ async fn hold(
     args: &Lock,
     check: Option<ProgramCheck>,
 ) -> Result<(), Failure> {
-    if args.ready_url.is_some() || systemd::is_listening() {
-        Box::pin(preflight::check(words)).await?;
-        holder.readiness.announce(args.ready_url.as_ref()).await?;
-    }
-
     let death_proof = if words.is_empty() { None } else { DeathProof::open(holder, &name) };
     let granted = async {
         if let Some(proof) = &death_proof {

@@ -48,6 +48,7 @@ mod role;
 mod run_marker;
 mod service;
 mod session;
+mod standby;
 mod user;
 mod zookeeper;
 

@@ -63,6 +63,44 @@ async fn the_probe_passes_while_a_candidate_holds_or_waits() -> Result<()> {
 }
 
 #[tokio::test]
+async fn only_a_lock_with_a_probe_waits_for_a_cluster_that_is_down() -> Result<()> {
+    let flags = vec!["--initial-root-password=secret".to_owned(), "--bcrypt-cost=4".to_owned()];
+    let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let proxy = Proxy::start(1)?;
+    proxy.set_target(server.client);
+    proxy.faults.black_hole.store(true, SeqCst);
+    let endpoints = format!("--endpoints={}", proxy.address);
+    let lock = |password: &str, flags: &str| {
+        let line = format!("{endpoints} --user=root:{password} --command-timeout=2s lock job {flags}");
+        Running::start(&server, &line.split_whitespace().collect::<Vec<_>>(), "echo leading >&2; sleep 600")
+    };
+    let any_probe = "--ready-url=http://127.0.0.1:0";
+
+    let (probe, _) = free_ports()?;
+    let standby = lock("secret", &format!("--ready-url=http://{probe}"))?;
+    let mut stopped = lock("secret", any_probe)?;
+    let mut mistaken = lock("wrong", any_probe)?;
+    let no_wait = format!("{any_probe} --no-wait");
+    let limited = format!("{any_probe} --wait=3s");
+    for mut impatient in [lock("secret", "")?, lock("secret", &no_wait)?, lock("secret", &limited)?] {
+        assert_eq!(impatient.exit_code()?, Some(1));
+    }
+    for waiting in [&standby, &stopped, &mistaken] {
+        waiting.wait_for_log("trying again").await?;
+    }
+    await_probe(probe, 503).await?;
+    stopped.process.signal(Signal::TERM)?;
+    assert_eq!(stopped.exit_code()?, None);
+
+    proxy.faults.black_hole.store(false, SeqCst);
+    standby.wait_for_log("leading").await?;
+    await_probe(probe, 200).await?;
+    mistaken.wait_for_log("authentication failed").await?;
+    assert_eq!(mistaken.exit_code()?, Some(2));
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_watch_follows_its_token_file() -> Result<()> {
     let mut issuer = Issuer::new();
     let flags = vec!["--initial-root-password=secret".to_owned(), "--bcrypt-cost=4".to_owned(), issuer.flag()];
