@@ -2,7 +2,8 @@
 # Whether the charts are what they say: strict lint, values that must be refused, manifests that Kubernetes knows, alerts that speak
 # when they should, and READMEs that list the values of today (`scripts/charts.sh --write` only writes them anew).
 # `scripts/charts.sh --bench OPTIONS` instead measures the sync, on a release build.
-# `scripts/charts.sh --newest` instead tests the join policy on the newest Kubernetes, whose first build takes ten minutes.
+# `scripts/charts.sh --newest` instead runs tests/charts on the newest Kubernetes that the manual names, whose first build
+# takes ten minutes. Without it, they run on the oldest.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -31,11 +32,12 @@ if [ "${1:-}" = --bench ]; then
 fi
 
 if [ "${1:-}" = --newest ]; then
-  CONCLAVE_BIN=$(realpath "${CONCLAVE_BIN:-$(scripts/build.sh conclave)}")
+  CONCLAVE_BIN=$(realpath "${CONCLAVE_BIN:-$(scripts/build.sh conclave conclavectl conclave-operator)}")
   KUBERNETES_BIN=$(scripts/kubernetes.sh control-plane)
   HELM=$(scripts/setup.sh helm)
-  export CONCLAVE_BIN KUBERNETES_BIN HELM
-  exec "$cache/bin/python" -B -m unittest discover tests/charts --pattern test_join.py
+  ETCDCTL=$(scripts/peers.sh)/etcdctl
+  export CONCLAVE_BIN KUBERNETES_BIN HELM ETCDCTL
+  exec "$cache/bin/python" -B -m unittest discover tests/charts
 fi
 
 work=$(mktemp -d)
@@ -269,7 +271,7 @@ if [ -z "${CONCLAVE_BIN:-}" ]; then
   CONCLAVE_BIN=${CARGO_TARGET_DIR:-target}/debug/conclave
 fi
 if command -v micromamba >/dev/null; then
-  KUBERNETES_BIN=$(scripts/kubernetes.sh lab)
+  KUBERNETES_BIN=$(scripts/kubernetes.sh oldest)
   ETCDCTL=$(scripts/peers.sh)/etcdctl
   export KUBERNETES_BIN ETCDCTL
 else

@@ -2,6 +2,7 @@
 # Installs Kubernetes into the user's cache, once, and prints the directory of its programs.
 #
 #   scripts/kubernetes.sh lab             all components and CoreDNS, from conda-forge; needs micromamba
+#   scripts/kubernetes.sh oldest          the control plane of the oldest version that the manual names, from conda-forge too
 #   scripts/kubernetes.sh                 the 1.36 control plane, built from tests/lab with frequent cache consistency checks
 #   scripts/kubernetes.sh control-plane   the same for 1.37
 set -euo pipefail
@@ -14,8 +15,13 @@ say() { echo "kubernetes: $*" >&2; }
 module=${1:-kubernetes}
 programs=(kube-apiserver kube-controller-manager kube-scheduler)
 case $module in
-  lab)
+  lab | oldest)
     version=1.34.3
+    packages=("kubernetes=$version" coredns=1.8.4)
+    if [ "$module" = oldest ]; then
+      version=1.33.4
+      packages=("kubernetes-server=$version")
+    fi
     out=$cache/kubernetes-$version
     # Two suites may ask at the same time.
     mkdir -p "$cache"
@@ -24,7 +30,7 @@ case $module in
     if ! [ -e "$out/complete" ]; then
       command -v micromamba >/dev/null || { say "install micromamba to get Kubernetes $version"; exit 1; }
       rm -rf "$out"
-      micromamba create --quiet --yes --prefix "$out" --channel conda-forge "kubernetes=$version" coredns=1.8.4 >&2
+      micromamba create --quiet --yes --prefix "$out" --channel conda-forge "${packages[@]}" >&2
       touch "$out/complete"
     fi
     echo "$out/bin"
@@ -32,7 +38,7 @@ case $module in
     ;;
   kubernetes | control-plane) ;;
   *)
-    say "usage: scripts/kubernetes.sh [lab | control-plane]"
+    say "usage: scripts/kubernetes.sh [lab | oldest | control-plane]"
     exit 2
     ;;
 esac

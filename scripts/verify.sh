@@ -237,9 +237,9 @@ prove_kubernetes() {
 }
 
 # The API server of the next version, which lists by RangeStream, over three members whose leader is killed.
-# Pods must also join on that version.
+# The charts' tests must also pass on that version.
 prove_apiserver() {
-  cargo build --quiet --locked --bin conclave
+  cargo build --quiet --locked --workspace --bin conclave --bin conclavectl --bin conclave-operator
   CONCLAVE_BIN=${CARGO_TARGET_DIR:-$PWD/target}/debug/conclave \
     scripts/proof.sh bench apiserver --kubernetes 1.37 --objects 1000 --workers 10
   CONCLAVE_BIN=${CARGO_TARGET_DIR:-$PWD/target}/debug/conclave scripts/charts.sh --newest

@@ -43,9 +43,10 @@ def first(manifests: list[Manifest], kind: str) -> Manifest:
 
 
 class Pod:
-    def __init__(self, site: "Site", name: str, spec: Manifest) -> None:
+    def __init__(self, site: "Site", name: str, spec: Manifest, namespace: str = "shop") -> None:
         self.site = site
         self.name = name
+        self.namespace = namespace
         self.spec = spec
         self.address = site.address(name)
         self.log = site.directory("logs") / name
@@ -87,7 +88,7 @@ class Pod:
 
     def environment(self, container: Manifest) -> dict[str, str]:
         variables = {"PATH": f"{Path(os.environ['CONCLAVE_BIN']).parent}:{os.environ['PATH']}"}
-        fields = {"metadata.name": self.name, "status.podIP": self.address}
+        fields = {"metadata.name": self.name, "metadata.namespace": self.namespace, "status.podIP": self.address}
         for variable in container.get("env", []):
             if "value" in variable:
                 value = self.localize(variable["value"], container, variables)

@@ -43,7 +43,7 @@ class Deployments(Site):
 
     def is_in_dns(self, pod: Pod) -> bool:
         header = struct.pack(">6H", 1, 0, 1, 0, 0, 0)
-        address_query = header + b"\x03web\x07service\x08conclave\x00" + struct.pack(">2H", 1, 1)
+        address_query = header + b"\x07web-web\x07service\x08conclave\x00" + struct.pack(">2H", 1, 1)
         with socket.socket(type=socket.SOCK_DGRAM) as resolver:
             resolver.settimeout(60)
             resolver.sendto(address_query, (self.member.address, 8600))
@@ -58,7 +58,7 @@ class Deployments(Site):
         self.until("one Pod leads", lambda: tokens(leader))
         standby = Pod(self, "standby", pod_spec("scheduler.yaml")).start()
         self.until("both are ready", lambda: leader.passes("readinessProbe") and standby.passes("readinessProbe"))
-        self.assertEqual(len(self.member.ctl("get", "scheduler/", "--prefix", "--keys-only").split()), 2)
+        self.assertEqual(len(self.member.ctl("get", "scheduler-shop/", "--prefix", "--keys-only").split()), 2)
         self.assertEqual(tokens(standby), [])
 
         leader.stop()
@@ -74,12 +74,12 @@ class Deployments(Site):
         spec = pod_spec("web-without-policy.yaml")
         [container] = spec["containers"]
         del container["command"][: container["command"].index("--") + 1]
-        container["env"][-2:-1] = [
+        container["env"][-1:] = [
             {"name": "CONCLAVECTL_CERT", "value": "/run/conclave/tls.crt"},
             {"name": "CONCLAVECTL_KEY", "value": "/run/conclave/tls.key"},
         ]
         spec["volumes"][-1] = {"name": "conclave-login", "secret": {"secretName": "conclave-client"}}
-        web = Pod(self, "web", spec).start()
+        web = Pod(self, "web", spec, "web").start()
         self.until("DNS lists the Pod", lambda: self.is_in_dns(web))
 
         self.member.kill()
@@ -90,27 +90,58 @@ class Deployments(Site):
             # The lease may also expire by itself.
             result = self.member.try_ctl("lease", "revoke", lease)
             self.assertRegex(result.stdout + result.stderr, "revoked|lease not found")
-        self.until("the Pod registers again", lambda: web.address in self.member.ctl("get", "web/", "--prefix"))
+        self.until("the Pod registers again", lambda: web.address in self.member.ctl("get", "web-web/", "--prefix"))
         self.until("DNS lists it again", lambda: self.is_in_dns(web))
 
         web.stop()
         self.until("DNS drops the Pod", lambda: not self.is_in_dns(web))
 
 
+class Namespaces(Site):
+    def start_web(self, namespace: str) -> Pod:
+        spec = pod_spec("web-without-operator.yaml")
+        [container] = spec["containers"]
+        container["env"][-2:] = [{"name": "CONCLAVECTL_ENDPOINTS", "value": f"{self.address('shop-conclave-0')}:2379"}]
+        spec["volumes"][-1] = {"name": "conclave-login", "emptyDir": {}}
+        return Pod(self, namespace, spec, namespace).start()
+
+    def test_copies_wait_for_conclave_and_then_lead_side_by_side(self) -> None:
+        [member] = self.install(render({"replicas": 1}))
+        pods = [self.start_web("production"), self.start_web("staging")]
+        self.until("both wait", lambda: all("trying again" in pod.log.read_text() for pod in pods))
+        self.assertFalse(any(pod.passes("readinessProbe") for pod in pods))
+
+        self.run_until_ready([member])
+        expected = [f"web-{pod.namespace}/{pod.address}:8080" for pod in pods]
+
+        def instances() -> list[str]:
+            return [key for key in member.ctl("get", "web-", "--prefix", "--keys-only").split() if ":8080" in key]
+
+        self.until("each leads its own service", lambda: instances() == expected)
+        for pod in pods:
+            pod.stop()
+
+
 class Copies(unittest.TestCase):
     def test_the_two_long_web_examples_differ_only_in_how_they_connect(self) -> None:
         with_operator = pod_spec("web-without-policy.yaml")
         environment = with_operator["containers"][0]["env"]
-        environment[1:3] = [{"name": "CONCLAVECTL_ENDPOINTS", "value": "demo-conclave:2379"}]
+        environment[3:5] = [{"name": "CONCLAVECTL_ENDPOINTS", "value": "demo-conclave:2379"}]
         [_ca, token] = with_operator["volumes"][-1]["projected"]["sources"]
         token["serviceAccountToken"]["audience"] = "demo-conclave.NAMESPACE.svc"
         with_operator["volumes"][-1]["projected"]["sources"] = [token]
 
         self.assertEqual(pod_spec("web-without-operator.yaml"), with_operator)
 
-    def test_the_short_example_adds_five_lines_apart_from_its_probe_and_account(self) -> None:
+    def test_the_service_imports_what_its_namespace_registers(self) -> None:
+        metadata = yaml.safe_load((EXAMPLES / "web-service.yaml").read_text())["metadata"]
+        command = pod_spec("web.yaml")["containers"][0]["command"]
+        registered = command[command.index("register") + 1].replace("$(POD_NAMESPACE)", metadata["namespace"])
+        self.assertEqual(metadata["annotations"]["conclave.dev/import"], registered)
+
+    def test_the_short_example_adds_four_lines_apart_from_its_probe_and_account(self) -> None:
         lines = (EXAMPLES / "web.yaml").read_text().splitlines()
-        self.assertLessEqual(sum(line.endswith("# +") for line in lines), 5)
+        self.assertLessEqual(sum(line.endswith("# +") for line in lines), 4)
 
         plain = "\n".join(line for line in lines if "# +" not in line)
         self.assertNotIn("conclave", plain.lower())

@@ -1,4 +1,4 @@
-"""The join policy of charts/conclave-operator, on a real API server. `scripts/charts.sh --newest` runs this on Kubernetes 1.37."""
+"""The join policy of charts/conclave-operator, on a real API server."""
 
 import os
 import shutil
@@ -16,7 +16,8 @@ IMAGE = "registry.example.com/conclave:v1"
 SETTINGS = "--set=crds.enabled=false,image.repository=registry.example.com/conclave,image.tag=v1"
 ENABLE = "--set=joinPolicy.enabled=true"
 LABEL = "conclave.dev/join"
-VARIABLES = ["POD_IP", "CONCLAVECTL_ENDPOINTS", "CONCLAVECTL_CACERT", "CONCLAVECTL_TOKEN_FILE"]
+HOST = "CONCLAVECTL_ADVERTISE_HOST"
+VARIABLES = ["POD_IP", "POD_NAMESPACE", HOST, "CONCLAVECTL_ENDPOINTS", "CONCLAVECTL_CACERT", "CONCLAVECTL_TOKEN_FILE"]
 
 
 def example(file: str) -> Manifest:
@@ -40,11 +41,12 @@ def names(items: list[Manifest]) -> list[str]:
 class Policy(ControlPlane):
     def start_api_server(self) -> None:
         version = subprocess.check_output([self.programs / "kube-apiserver", "--version"], text=True)
-        is_beta = int(version.split(".")[1]) < 36
-        if is_beta:
+        minor = int(version.split(".")[1])
+        served = "v1alpha1" if minor < 34 else "v1beta1" if minor < 36 else "v1"
+        if served != "v1":
             gate = "--feature-gates=MutatingAdmissionPolicy=true"
-            self.api_server_flags = (gate, f"--runtime-config={GROUP}/v1beta1=true")
-        self.policies = f"/apis/{GROUP}/{'v1beta1' if is_beta else 'v1'}/mutatingadmissionpolicies"
+            self.api_server_flags = (gate, f"--runtime-config={GROUP}/{served}=true")
+        self.policies = f"/apis/{GROUP}/{served}/mutatingadmissionpolicies"
         super().start_api_server()
 
     def test_labelled_pods_join(self) -> None:
@@ -56,6 +58,7 @@ class Policy(ControlPlane):
             self.an_unlabelled_pod_is_untouched,
             self.a_wrong_label_is_refused_with_the_right_form,
             self.the_pods_own_settings_stay,
+            self.the_host_is_the_pods_address_unless_it_has_its_own,
             self.another_login_gets_no_token,
             self.a_restricted_pod_stays_restricted,
             self.a_root_pod_can_start,
@@ -123,8 +126,8 @@ class Policy(ControlPlane):
         spec = self.admit(pod(containers=containers, initContainers=[container("migrate")], volumes=volumes))["spec"]
 
         [app, second] = spec["containers"]
-        self.assertEqual(names(app["env"][:3]), ["POD_IP", "CONCLAVECTL_CACERT", "CONCLAVECTL_TOKEN_FILE"])
-        self.assertEqual(app["env"][3:], env)
+        self.assertEqual(names(app["env"][:5]), [name for name in VARIABLES if name != "CONCLAVECTL_ENDPOINTS"])
+        self.assertEqual(app["env"][5:], env)
         self.assertEqual(app["volumeMounts"], [mount, {"name": "conclave-tools", "mountPath": "/conclave"}])
         self.assertEqual(spec["volumes"][:2], volumes)
         self.assertEqual(names(spec["volumes"][2:]), ["conclave-login"])
@@ -133,11 +136,21 @@ class Policy(ControlPlane):
             self.assertEqual(names(other["env"]), VARIABLES)
             self.assertEqual(names(other["volumeMounts"]), ["conclave-tools", "conclave-login"])
 
+    def the_host_is_the_pods_address_unless_it_has_its_own(self) -> None:
+        def hosts(*env: Manifest) -> list[Manifest]:
+            [joined] = self.admit(pod(containers=[container("app", env=env)]))["spec"]["containers"]
+            return [variable for variable in joined["env"] if variable["name"] == HOST]
+
+        [added] = hosts({"name": "POD_IP", "value": "own"})
+        self.assertEqual(added["valueFrom"]["fieldRef"]["fieldPath"], "status.podIP")
+        own = {"name": HOST, "value": "$(POD_IP).example.com"}
+        self.assertEqual(hosts(own), [own])
+
     def another_login_gets_no_token(self) -> None:
         for login in ["CONCLAVECTL_USER", "CONCLAVECTL_CERT"]:
             app = container("app", env=[{"name": login, "valueFrom": {"secretKeyRef": {"name": "a", "key": "b"}}}])
             [joined] = self.admit(pod(containers=[app]))["spec"]["containers"]
-            self.assertEqual(names(joined["env"]), [*VARIABLES[:3], login])
+            self.assertEqual(names(joined["env"]), [*VARIABLES[:-1], login])
 
     def a_restricted_pod_stays_restricted(self) -> None:
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}

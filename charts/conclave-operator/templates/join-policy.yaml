@@ -1,3 +1,40 @@
+{{- /* The parts that the policy adds, in CEL. They are not its `variables`, which a mutation cannot use in Kubernetes 1.33. */}}
+{{- define "conclave-operator.join.volumes" -}}
+[dyn({"name": dyn("conclave-tools"), "emptyDir": dyn({})}),
+ dyn({"name": dyn("conclave-login"), "projected": dyn({"sources": [
+   dyn({"configMap": {"name": object.metadata.labels["conclave.dev/join"].split(".")[0] + "-ca"}}),
+   dyn({"serviceAccountToken": {
+     "path": dyn("token"), "audience": dyn(object.metadata.labels["conclave.dev/join"] + ".svc"), "expirationSeconds": dyn(600)}})]})})]
+{{- end }}
+
+{{- /* One on each line. The host does not refer to POD_IP, which comes later in the list if the container has its own. */}}
+{{- define "conclave-operator.join.env" -}}
+{"name": dyn("POD_IP"), "valueFrom": dyn({"fieldRef": {"fieldPath": "status.podIP"}})}
+{"name": dyn("POD_NAMESPACE"), "valueFrom": dyn({"fieldRef": {"fieldPath": "metadata.namespace"}})}
+{"name": dyn("CONCLAVECTL_ADVERTISE_HOST"), "valueFrom": dyn({"fieldRef": {"fieldPath": "status.podIP"}})}
+{"name": "CONCLAVECTL_ENDPOINTS", "value": "https://" + object.metadata.labels["conclave.dev/join"] + ".svc:2379"}
+{"name": "CONCLAVECTL_CACERT", "value": "/run/conclave/ca.crt"}
+{"name": "CONCLAVECTL_TOKEN_FILE", "value": "/run/conclave/token"}
+{{- end }}
+
+{{- /* With the first container's resources, the Pod keeps its QoS class and needs no more quota. */}}
+{{- define "conclave-operator.join.initContainer" -}}
+{"name": dyn("conclave-tools"),
+ "image": dyn({{ include "conclave-operator.image" . | quote }}),
+ "imagePullPolicy": dyn({{ .Values.image.pullPolicy | quote }}),
+ "command": dyn(["conclavectl", "copy-self", "/conclave"]),
+ "resources": dyn({
+   "limits": object.spec.containers[0].?resources.?limits.orValue({}).transformMap(name, amount, amount),
+   "requests": object.spec.containers[0].?resources.?requests.orValue({}).transformMap(name, amount, amount)}),
+ "volumeMounts": dyn([{"name": "conclave-tools", "mountPath": "/conclave"}]),
+ "securityContext": dyn({
+   "runAsNonRoot": dyn(object.spec.?securityContext.?runAsUser.orValue(-1) != 0),
+   "allowPrivilegeEscalation": dyn(false),
+   "readOnlyRootFilesystem": dyn(true),
+   "capabilities": dyn({"drop": ["ALL"]}),
+   "seccompProfile": dyn({"type": "RuntimeDefault"})})}
+{{- end }}
+
 {{- if (.Values.joinPolicy).enabled }}
 {{- $apiVersion := "" }}
 {{- range list "v1alpha1" "v1beta1" "v1" }}
@@ -35,53 +72,13 @@ spec:
     - name: cluster-is-managed-by-this-release
       expression: object.metadata.labels["conclave.dev/join"].endsWith(".{{ . }}")
     {{- end }}
-  variables:
-    - name: cluster
-      expression: object.metadata.labels["conclave.dev/join"].split(".")[0]
-    - name: host
-      expression: object.metadata.labels["conclave.dev/join"] + ".svc"
-    - name: volumes
-      expression: >-
-        [dyn({"name": dyn("conclave-tools"), "emptyDir": dyn({})}),
-         dyn({"name": dyn("conclave-login"), "projected": dyn({"sources": [
-           dyn({"configMap": {"name": variables.cluster + "-ca"}}),
-           dyn({"serviceAccountToken": {"path": dyn("token"), "audience": dyn(variables.host), "expirationSeconds": dyn(600)}})]})})]
-    - name: mounts
-      expression: >-
-        [{"name": "conclave-tools", "mountPath": "/conclave"}, {"name": "conclave-login", "mountPath": "/run/conclave"}]
-    - name: env
-      expression: >-
-        [dyn({"name": dyn("POD_IP"), "valueFrom": dyn({"fieldRef": {"fieldPath": "status.podIP"}})}),
-         dyn({"name": "CONCLAVECTL_ENDPOINTS", "value": "https://" + variables.host + ":2379"}),
-         dyn({"name": "CONCLAVECTL_CACERT", "value": "/run/conclave/ca.crt"}),
-         dyn({"name": "CONCLAVECTL_TOKEN_FILE", "value": "/run/conclave/token"})]
-    # The token would conflict with these, or take their place.
-    - name: otherLogins
-      expression: >-
-        ["CONCLAVECTL_USER", "CONCLAVECTL_CERT", "CONCLAVECTL_AUTH_JWT_TOKEN"]
-    # With the first container's resources, the Pod keeps its QoS class and needs no more quota.
-    - name: initContainer
-      expression: >-
-        {"name": dyn("conclave-tools"),
-         "image": dyn({{ include "conclave-operator.image" . | quote }}),
-         "imagePullPolicy": dyn({{ .Values.image.pullPolicy | quote }}),
-         "command": dyn(["conclavectl", "copy-self", "/conclave"]),
-         "resources": dyn({
-           "limits": object.spec.containers[0].?resources.?limits.orValue({}).transformMap(name, amount, amount),
-           "requests": object.spec.containers[0].?resources.?requests.orValue({}).transformMap(name, amount, amount)}),
-         "volumeMounts": dyn([variables.mounts[0]]),
-         "securityContext": dyn({
-           "runAsNonRoot": dyn(object.spec.?securityContext.?runAsUser.orValue(-1) != 0),
-           "allowPrivilegeEscalation": dyn(false),
-           "readOnlyRootFilesystem": dyn(true),
-           "capabilities": dyn({"drop": ["ALL"]}),
-           "seccompProfile": dyn({"type": "RuntimeDefault"})})}
   mutations:
     - patchType: JSONPatch
       jsonPatch:
         expression: >-
           (has(object.spec.volumes) ? [] : [JSONPatch{op: "add", path: "/spec/volumes", value: []}]) +
-          variables.volumes.filter(added, !object.spec.?volumes.orValue([]).exists(own, own.name == added.name))
+          {{- include "conclave-operator.join.volumes" . | nindent 10 }}
+            .filter(added, !object.spec.?volumes.orValue([]).exists(own, own.name == added.name))
             .map(added, JSONPatch{op: "add", path: "/spec/volumes/-", value: added})
     {{- range list "containers" "initContainers" }}
     {{- $containers := printf "object.spec.?%s.orValue([])" . }}
@@ -92,11 +89,14 @@ spec:
         expression: >-
           {{ $containers }}.transformList(index, container, container.name != "conclave-tools" && !has(container.env),
             JSONPatch{op: "add", path: {{ $path }} + "/env", value: []})
-          {{- range list 3 2 1 0 }} +
-          {{- $added := printf "variables.env[%d]" . }}
+          {{- range $added := include "conclave-operator.join.env" $ | splitList "\n" | reverse }} +
+          {{- $rivals := list (regexFind "[A-Z_]+" $added) }}
+          {{- /* The token would conflict with another login, or take its place. */}}
+          {{- if has "CONCLAVECTL_TOKEN_FILE" $rivals }}
+          {{- $rivals = concat $rivals (list "CONCLAVECTL_USER" "CONCLAVECTL_CERT" "CONCLAVECTL_AUTH_JWT_TOKEN") }}
+          {{- end }}
           {{ $containers }}.transformList(index, container,
-            container.name != "conclave-tools" && !container.?env.orValue([]).exists(own,
-              own.name == {{ $added }}.name || {{ $added }}.name == "CONCLAVECTL_TOKEN_FILE" && own.name in variables.otherLogins),
+            container.name != "conclave-tools" && !container.?env.orValue([]).exists(own, own.name in {{ toJson $rivals }}),
             JSONPatch{op: "add", path: {{ $path }} + "/env/0", value: {{ $added }}})
           {{- end }}
     - patchType: JSONPatch
@@ -104,12 +104,11 @@ spec:
         expression: >-
           {{ $containers }}.transformList(index, container, container.name != "conclave-tools" && !has(container.volumeMounts),
             JSONPatch{op: "add", path: {{ $path }} + "/volumeMounts", value: []})
-          {{- range list 0 1 }} +
-          {{- $added := printf "variables.mounts[%d]" . }}
+          {{- range $mountPath, $volume := dict "/conclave" "conclave-tools" "/run/conclave" "conclave-login" }} +
           {{ $containers }}.transformList(index, container,
             container.name != "conclave-tools" && !container.?volumeMounts.orValue([]).exists(own,
-              own.mountPath in [{{ $added }}.mountPath, {{ $added }}.mountPath + "/"]),
-            JSONPatch{op: "add", path: {{ $path }} + "/volumeMounts/-", value: {{ $added }}})
+              own.mountPath in ["{{ $mountPath }}", "{{ $mountPath }}/"]),
+            JSONPatch{op: "add", path: {{ $path }} + "/volumeMounts/-", value: {"name": "{{ $volume }}", "mountPath": "{{ $mountPath }}"} })
           {{- end }}
     {{- end }}
     # It runs first, so that the Pod's own init containers can use conclavectl.
@@ -118,7 +117,8 @@ spec:
         expression: >-
           object.spec.?initContainers.orValue([]).exists(own, own.name == "conclave-tools") ? [] :
           (has(object.spec.initContainers) ? [] : [JSONPatch{op: "add", path: "/spec/initContainers", value: []}]) +
-          [JSONPatch{op: "add", path: "/spec/initContainers/0", value: variables.initContainer}]
+          [JSONPatch{op: "add", path: "/spec/initContainers/0", value:
+            {{- include "conclave-operator.join.initContainer" . | nindent 12 }} }]
 ---
 apiVersion: {{ $apiVersion }}
 kind: MutatingAdmissionPolicyBinding

@@ -19,7 +19,7 @@ spec:
       containers:
         - name: scheduler
           image: python:3.13-alpine
-          command: [/conclave/conclavectl, lock, scheduler, "--ready-url=http://0.0.0.0:8081", --]
+          command: [/conclave/conclavectl, lock, "scheduler-$(POD_NAMESPACE)", "--ready-url=http://0.0.0.0:8081", --]
           args:
             - python3
             - -c
@@ -29,7 +29,9 @@ spec:
               signal.pause()
           # This passes while the Pod holds the lock or waits for it.
           readinessProbe: {httpGet: {path: /, port: 8081}}
+          resources: {requests: {cpu: 100m}}
           env:
+            - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: CONCLAVECTL_ENDPOINTS, value: "https://orders.shop.svc:2379"}
             - {name: CONCLAVECTL_CACERT, value: /etc/conclave/ca.crt}
             - {name: CONCLAVECTL_CERT, value: /etc/conclave/tls.crt}

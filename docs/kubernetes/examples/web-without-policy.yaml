@@ -14,23 +14,26 @@ spec:
       containers:
         - name: web
           image: python:3.13-alpine
-          command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", --,
-                    /conclave/conclavectl, service, register, web, ":8080", --check=/, --interval=2s, --]
+          command: [/conclave/conclavectl, lock, "web-leader-$(POD_NAMESPACE)", "--ready-url=http://0.0.0.0:8081", --,
+                    /conclave/conclavectl, service, register, "web-$(POD_NAMESPACE)", ":8080", --check=/, --interval=2s, --]
           args: [python3, -m, http.server, "--bind=$(POD_IP)", "8080"]
+          resources: {requests: {cpu: 100m}}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           readinessProbe: {httpGet: {path: /, port: 8081}}
           env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: CONCLAVECTL_ADVERTISE_HOST, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: CONCLAVECTL_ENDPOINTS, value: "https://orders.shop.svc:2379"}
             - {name: CONCLAVECTL_CACERT, value: /run/conclave/ca.crt}
             - {name: CONCLAVECTL_TOKEN_FILE, value: /run/conclave/token}
-            - {name: CONCLAVECTL_ADVERTISE_HOST, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
           # The token and the CA are renewed, so do not mount them with subPath.
           volumeMounts: [{name: conclave-tools, mountPath: /conclave}, {name: conclave-login, mountPath: /run/conclave}]
       initContainers:
         - name: conclave-tools
           image: CONCLAVE_IMAGE
           command: [conclavectl, copy-self, /conclave]
+          resources: {requests: {cpu: 100m}}
           securityContext: {runAsNonRoot: true, allowPrivilegeEscalation: false, readOnlyRootFilesystem: true,
                             capabilities: {drop: [ALL]}, seccompProfile: {type: RuntimeDefault}}
           volumeMounts: [{name: conclave-tools, mountPath: /conclave}]

@@ -32,10 +32,12 @@ spec:
       containers:
         - name: web
           image: python:3.13-alpine
-          command: [/conclave/conclavectl, lock, web-leader, "--ready-url=http://0.0.0.0:8081", --, # +
-                    /conclave/conclavectl, service, register, web, ":8080", --check=/, --interval=2s, --] # +
-          env: [{name: CONCLAVECTL_ADVERTISE_HOST, valueFrom: {fieldRef: {fieldPath: status.podIP}}}] # +
+          command: [/conclave/conclavectl, lock, "web-leader-$(POD_NAMESPACE)", "--ready-url=http://0.0.0.0:8081", --, # +
+                    /conclave/conclavectl, service, register, "web-$(POD_NAMESPACE)", ":8080", --check=/, --interval=2s, --] # +
           args: [python3, -m, http.server, "--bind=$(POD_IP)", "8080"]
+          resources:
+            requests:
+              cpu: 100m
           readinessProbe: # + probe
             httpGet: # + probe
               path: / # + probe

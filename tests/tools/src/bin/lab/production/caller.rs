@@ -25,7 +25,7 @@ pub(super) enum Destination {
     Address(SocketAddr),
     /// Conclave's DNS at `server` is asked before each request.
     Name {
-        server: IpAddr,
+        server: SocketAddr,
         service: &'static str,
         port: u16,
     },
@@ -53,7 +53,7 @@ fn get(address: SocketAddr) -> Result<()> {
 }
 
 /// Returns the first IPv4 address of `SERVICE.service.conclave`.
-fn resolve(server: IpAddr, service: &str) -> Result<IpAddr> {
+fn resolve(server: SocketAddr, service: &str) -> Result<IpAddr> {
     const HEADER: [u8; 12] = [0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     const TYPE_AND_CLASS: [u8; 4] = [0, 1, 0, 1];
     let length = [u8::try_from(service.len())?];
@@ -61,7 +61,7 @@ fn resolve(server: IpAddr, service: &str) -> Result<IpAddr> {
 
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     socket.set_read_timeout(Some(TIMEOUT))?;
-    socket.send_to(&query, (server, 53))?;
+    socket.send_to(&query, server)?;
     let mut response = [0; 512];
     socket.recv(&mut response)?;
 

@@ -18,13 +18,16 @@ use crate::{backups, charts::restricted};
 
 const EXAMPLES: &str = "docs/kubernetes/examples";
 pub(super) const CONCLAVECTL: &str = "exec service/orders -- conclavectl";
+pub(super) const WEB_LOCK: &str = "web-leader-web";
 
 pub(super) async fn deploy(release: &Release, state: &Path) -> Result<()> {
     install_operator("conclave-operator", &["--set=delivery.enabled=true"])?;
     restricted(&release.client, "web").await?;
     run(&format!("kubectl annotate namespace web conclave.dev/accept-from={}/orders", release.namespace))?;
     backups::disk(&release.cluster, "backups").await?;
-    let files = format!("--values=conclave-cluster/values-production.yaml,../{EXAMPLES}/values.yaml");
+    let users = state.join("examples-values.yaml");
+    fs::write(&users, manifest(release, "values.yaml")?)?;
+    let files = format!("--values=conclave-cluster/values-production.yaml,{}", users.display());
     let values = json!({ "backup": { "place": { "claim": "backups" } } });
     release.install_chart("conclave-cluster", &values, &[&files, "--wait", "--timeout=10m"])?;
     forward_dns(release, state)?;
@@ -98,7 +101,7 @@ async fn hand_over_lock(release: &Release) -> Result<()> {
 
 /// Waits until one Pod leads and the other waits. Returns the leader and its fencing token.
 async fn sole_leader(release: &Release) -> Result<(String, u64)> {
-    let queue = format!("{CONCLAVECTL} get scheduler/ --prefix --keys-only");
+    let queue = format!("{CONCLAVECTL} get scheduler-{}/ --prefix --keys-only", release.namespace);
     release.await_output(&queue, |keys| keys.split_whitespace().count() == 2).await?;
     let logs = release.await_output("logs --selector=app=scheduler --prefix", |logs| logs.contains("leading")).await?;
     let leaders: Vec<_> = logs.lines().filter_map(|line| line.split_once("leading with fencing token ")).collect();
@@ -125,8 +128,9 @@ async fn rotate_under_etcdctl(release: &Release, web: &Release) -> Result<()> {
     web.kubectl("wait pod/etcdctl --for=condition=Ready --timeout=3m")?;
 
     let files = "--cacert=/tls/ca.crt --cert=/tls/tls.crt --key=/tls/tls.key";
-    let list =
-        format!("exec etcdctl -- etcdctl --endpoints=https://orders.{namespace}.svc:2379 {files} get web/ --prefix");
+    let list = format!(
+        "exec etcdctl -- etcdctl --endpoints=https://orders.{namespace}.svc:2379 {files} get web-web/ --prefix"
+    );
     let certificate = || web.kubectl(r"get secret orders-user-web --output=jsonpath={.data.tls\.crt}");
     let instances = web.kubectl(&list)?;
     let old_certificate = certificate()?;

@@ -22,6 +22,7 @@ mod node_failures;
 mod out_of_memory;
 mod release;
 mod restores;
+mod routing;
 mod services;
 mod subchart;
 mod token_holder;
@@ -79,6 +80,8 @@ pub(crate) enum Scenario {
     Confined,
     /// The guide's commands put a leader behind a Service. It is replaced, killed and cut off, and Pods are exported.
     Services,
+    /// The same Service with each `Local` policy, DNS from outside, and an active sync that loses the API server.
+    Routing,
     /// The production values and the two example Deployments. One keeps its lock while its token and all keys change.
     Examples,
     /// A Pod with an empty image logs in to the chart without the operator, with its token.
@@ -131,6 +134,7 @@ impl Scenario {
                     | Self::NodeFailures
                     | Self::RandomUid
                     | Self::Services
+                    | Self::Routing
                     | Self::Examples
                     | Self::Elections
                     | Self::OutOfMemory
@@ -196,7 +200,8 @@ async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
         Scenario::Subchart => subchart::lifecycle(&release, state).await,
         Scenario::Curator => curator::replace_zookeeper(&release, state).await,
         Scenario::Confined => installs::confined(&release).await,
-        Scenario::Services => services::follow_the_leader(&client).await,
+        Scenario::Services => services::with_example(&client, services::disrupt).await,
+        Scenario::Routing => services::with_example(&client, routing::reach_the_leader).await,
         Scenario::Examples => examples::deploy(&release, state).await,
         Scenario::ChartTokens => chart_tokens::log_in(&release).await,
         Scenario::Elections => elections::compare(&release, state).await,

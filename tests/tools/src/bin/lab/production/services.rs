@@ -12,7 +12,7 @@ use serde_json::json;
 use super::{
     Release,
     caller::{Caller, Destination},
-    examples::CONCLAVECTL,
+    examples::{CONCLAVECTL, WEB_LOCK},
     guide, run,
 };
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     test_cluster::BOUND,
 };
 
-const SYNC_LOCK: &str = "conclave-sync/main/lock";
+const SYNC_LOCK: &str = "conclave-sync/main-web/lock";
 
 // Each bounds an outage, beyond the program's own start.
 const HANDOVER: Duration = Duration::from_secs(2);
@@ -32,10 +32,21 @@ const CRASH: Duration = Duration::from_secs(13);
 /// also keeps a missing instance for 15 s.
 const LOST_NODE: Duration = Duration::from_secs(20);
 
-pub(super) async fn follow_the_leader(client: &kube::Client) -> Result<()> {
+/// Follows the guide, runs `scenario` with the cluster's namespace and the application's, and cleans up.
+pub(super) async fn with_example(
+    client: &kube::Client,
+    scenario: impl AsyncFnOnce(&Release, &Release) -> Result<()>,
+) -> Result<()> {
     let shop = Release::new(client, "shop", "orders");
     let web = Release::new(client, "web", "web");
-    let outcome = deploy_and_disrupt(&shop, &web).await.with_context(|| describe(&shop, &web));
+    let deploy_and_run = async {
+        guide::follow("Give the application access", None)?;
+        restricted(client, "web").await?;
+        guide::follow("Deploy it", Some("passing"))?;
+        guide::follow("Reach the leader through a Service", Some("200"))?;
+        scenario(&shop, &web).await
+    };
+    let outcome = deploy_and_run.await.with_context(|| describe(&shop, &web));
 
     // Later scenarios use the same namespaces.
     let cleaned = guide::follow("Clean up", None);
@@ -43,12 +54,7 @@ pub(super) async fn follow_the_leader(client: &kube::Client) -> Result<()> {
     outcome.and(cleaned)
 }
 
-async fn deploy_and_disrupt(shop: &Release, web: &Release) -> Result<()> {
-    guide::follow("Give the application access", None)?;
-    restricted(&web.client, "web").await?;
-    guide::follow("Deploy it", Some("passing"))?;
-    guide::follow("Reach the leader through a Service", Some("200"))?;
-
+pub(super) async fn disrupt(shop: &Release, web: &Release) -> Result<()> {
     let service = Destination::Address(SocketAddr::new(web.address_of("web")?.parse()?, 80));
     let start = program_start(web)?;
     println!("        the program takes {start:.2?} to start");
@@ -74,7 +80,7 @@ fn program_start(web: &Release) -> Result<Duration> {
 }
 
 /// Sends requests during an event and until they succeed again. No outage may be longer than `bound`.
-async fn measure(
+pub(super) async fn measure(
     name: &str,
     destination: Destination,
     bound: Duration,
@@ -101,7 +107,7 @@ async fn measure(
 }
 
 /// Waits for a run of successes, because one could be luck while a dead endpoint is still listed.
-async fn await_success(destination: Destination) -> Result<()> {
+pub(super) async fn await_success(destination: Destination) -> Result<()> {
     let started = Instant::now();
     let mut ticker = tokio::time::interval(Duration::from_millis(100));
     let mut successes = 0;
@@ -126,24 +132,28 @@ async fn roll_out(web: &Release, deployment: &str) -> Result<()> {
 }
 
 /// Returns a field of the one endpoint of the Service.
-async fn leader(web: &Release, field: &str) -> Result<String> {
+pub(super) async fn leader(web: &Release, field: &str) -> Result<String> {
     let slices = "get endpointslices --selector=kubernetes.io/service-name=web";
     let list = format!("{slices} --output=jsonpath={{.items[*].endpoints[*].addresses[0]}}");
     let address = web.await_output(&list, |addresses| addresses.split_whitespace().count() == 1).await?;
     web.kubectl(&format!("get pods --field-selector=status.podIP={address} --output=jsonpath={{.items[0].{field}}}"))
 }
 
-/// Kills the first process of the leader's container, so that nothing releases the lock.
+/// Returns the first process of the leader's container.
+pub(super) async fn leaders_process(web: &Release) -> Result<u32> {
+    let bind = format!("--bind={}", leader(web, "status.podIP").await?);
+    process(|arguments| arguments.get(1) == Some(&&b"lock"[..]) && arguments.contains(&bind.as_bytes()))
+}
+
+/// Kills the leader, so that nothing releases the lock.
 async fn kill_leader(web: &Release) -> Result<()> {
-    let check = format!("--check=http://{}:8080/", leader(web, "status.podIP").await?);
-    let holder = process(|arguments| arguments.get(1) == Some(&&b"lock"[..]) && arguments.contains(&check.as_bytes()))?;
-    run(&format!("kill -KILL {holder}"))?;
+    run(&format!("kill -KILL {}", leaders_process(web).await?))?;
     let restarts = "get pods --selector=app=web --output=jsonpath={..containerStatuses..restartCount}";
     web.await_output(restarts, |counts| counts.contains('1')).await.map(drop)
 }
 
-/// The worst node to lose: it holds the application's leader and the active sync, but neither standby.
-async fn lose_leaders_node(shop: &Release, web: &Release, service: Destination, bound: Duration) -> Result<()> {
+/// Moves Pods until one node holds the application's leader and the active sync, but neither standby. Returns it.
+pub(super) async fn gather_leaders(shop: &Release, web: &Release) -> Result<String> {
     let node = leader(web, "spec.nodeName").await?;
     let pod = leader(web, "metadata.name").await?;
     let other_nodes = format!("--selector=kubernetes.io/hostname!={node}");
@@ -159,9 +169,13 @@ async fn lose_leaders_node(shop: &Release, web: &Release, service: Destination, 
     web.kubectl("scale deployment/conclave-sync --replicas=2")?;
     web.kubectl(&format!("delete pods --selector=app=web --field-selector=spec.nodeName={node},metadata.name!={pod}"))?;
     await_candidates(shop, SYNC_LOCK, 2).await?;
-    await_candidates(shop, "web-leader", 2).await?;
+    await_candidates(shop, WEB_LOCK, 2).await?;
     web.kubectl(&format!("uncordon {node}"))?;
+    Ok(node)
+}
 
+async fn lose_leaders_node(shop: &Release, web: &Release, service: Destination, bound: Duration) -> Result<()> {
+    let node = gather_leaders(shop, web).await?;
     let raft_leader = shop.cluster.leader().await?;
     let raft_node = shop.kubectl(&format!("get pod {raft_leader} --output=jsonpath={{.spec.nodeName}}"))?;
     println!("        {node} is cut off, and Raft's leader is on {raft_node}");
@@ -185,7 +199,11 @@ async fn roll_out_exported_pods(shop: &Release, web: &Release) -> Result<()> {
     web.kubectl("apply --filename=tests/lab/exported.yaml")?;
     web.kubectl("rollout status deployment/api --timeout=2m")?;
 
-    let name = Destination::Name { server: shop.address_of("orders-dns")?.parse()?, service: "api", port: 8080 };
+    let name = Destination::Name {
+        server: SocketAddr::new(shop.address_of("orders-dns")?.parse()?, 53),
+        service: "api",
+        port: 8080,
+    };
     measure("a rollout of exported Pods", name, Duration::ZERO, roll_out(web, "api")).await
 }
 

@@ -6,7 +6,11 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::delay::delay;
 use serde_json::{Value, json};
 
-use super::{Release, examples::CONCLAVECTL, run};
+use super::{
+    Release,
+    examples::{CONCLAVECTL, WEB_LOCK},
+    run,
+};
 use crate::process;
 
 /// The example's ten minutes, and the minute that members allow for clock skew.
@@ -89,7 +93,9 @@ impl<'a> TokenHolder<'a> {
     }
 
     fn is_accepted(&self, token: &str) -> Result<bool> {
-        match self.web.kubectl(&format!("exec {} -- /conclave/conclavectl --auth-jwt-token={token} get web/", self.pod))
+        match self
+            .web
+            .kubectl(&format!("exec {} -- /conclave/conclavectl --auth-jwt-token={token} get web-web/", self.pod))
         {
             Err(error) if error.to_string().contains("invalid auth token") => Ok(false),
             outcome => outcome.map(|_| true),
@@ -108,7 +114,7 @@ impl<'a> TokenHolder<'a> {
         let unbound_at = Instant::now();
         loop {
             let waited = unbound_at.elapsed();
-            let queue = self.release.kubectl(&format!("{CONCLAVECTL} get web-leader/ --prefix --keys-only"))?;
+            let queue = self.release.kubectl(&format!("{CONCLAVECTL} get {WEB_LOCK}/ --prefix --keys-only"))?;
             if queue.is_empty() {
                 println!("        the lock was free {:.1?} after the ServiceAccount's removal", removed_at.elapsed());
                 return Ok(());
@@ -120,7 +126,9 @@ impl<'a> TokenHolder<'a> {
 
 async fn resolve(web: &Release) -> Result<String> {
     let hosts = web
-        .await_output("exec deployment/web -- getent hosts web.service.conclave", |hosts| hosts.lines().count() == 1)
+        .await_output("exec deployment/web -- getent hosts web-web.service.conclave", |hosts| {
+            hosts.lines().count() == 1
+        })
         .await?;
     Ok(hosts.split(' ').next().context("no address")?.to_owned())
 }
