@@ -68,7 +68,7 @@ class Cases(Synced):
     def test_a_leader_that_has_lost_its_lock_writes_nothing(self) -> None:
         leader = self.start_and_wait()
         standby = self.start_sync("standby")
-        lock = "conclave-sync/east/lock"
+        lock = "conclave-sync/east/leaders"
         self.until("both want the lock", lambda: len(self.records(lock)) == 2)
         writes = leader.writes("kubernetes"), leader.writes("conclave")
 
@@ -76,6 +76,7 @@ class Cases(Synced):
         leader.process.send_signal(signal.SIGSTOP)
         entries = self.records(lock)
         self.member.ctl("del", min(entries, key=lambda key: entries[key]["create_revision"]))
+        self.member.ctl("del", "--prefix", "conclave-sync/east/lock/")
         self.assert_both_directions_work()
         before = self.written()
 
@@ -230,15 +231,9 @@ class Cases(Synced):
         self.kubernetes.enter_new_namespace()
         self.kubernetes.export("shop", "10.3.0.1")
         namesake = self.start_sync("namesake")
-
-        def refusals() -> int:
-            return namesake.log.read_text().count("name east is in use")
-
-        self.until("the namesake is refused", refusals)
+        self.until_warned("shop", "ExportFailed", "name east is in use")
         sync.stop()
-        earlier = refusals()
-        self.until("it is refused while the lock is free", lambda: refusals() > earlier + 1)
-        self.assertFalse(namesake.leads() or namesake.passes("readinessProbe"))
+        self.assert_stays(lambda: self.records("conclave-sync/east/lock"), {}, seconds=2)
         sync.start()
         self.until("the first sync leads again", sync.leads)
         self.assertEqual(self.records("shop"), both)

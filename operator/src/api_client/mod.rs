@@ -10,6 +10,7 @@
 //!
 //! - With a Pod's service account, the client ignores the proxy variables. Admission webhooks add them to every Pod,
 //!   and often do not exempt the API server.
+//! - A silent machine costs one timeout, and not one for each pooled connection.
 
 mod kubeconfig;
 mod proxy;
@@ -42,7 +43,7 @@ pub struct Options<'a> {
     pub kubeconfig: Option<&'a Path>,
     /// Replaces the current context.
     pub context: Option<&'a str>,
-    /// Bounds the wait for a silent API server.
+    /// Bounds the wait for a response. With it, the client also drops connections to a silent machine within seconds.
     pub read_timeout: Option<Duration>,
 }
 
@@ -65,8 +66,7 @@ pub fn connect(options: Options<'_>) -> Result<Client, Error> {
         }
         Err(error) if options.kubeconfig.is_some() || options.context.is_some() => Err(error),
         Err(error) => match Config::incluster() {
-            // kube's client follows the rotation of the cluster's CA.
-            Ok(config) => Ok(Client::try_from(with_timeout(config))?),
+            Ok(config) => transport::in_cluster_client(&with_timeout(config)),
             Err(reason) if std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() => {
                 Err(Error::Kubeconfig(format!("{error}; and the Pod's service account is unusable: {reason}")))
             }

@@ -1,5 +1,7 @@
 //! Builds a client with kube's layers, over connections that may lead through a proxy.
 
+use std::time::Duration;
+
 use base64::{Engine, engine::general_purpose::STANDARD};
 use futures::TryFutureExt;
 use hyper::{Uri, header::HeaderValue};
@@ -17,7 +19,7 @@ use hyper_util::{
 };
 use kube::{
     Client, Config,
-    client::{Body, ConfigExt, retry::RetryPolicy},
+    client::{Body, ConfigExt, middleware::AuthLayer, retry::RetryPolicy},
     config::Cluster,
 };
 use rustls::{ClientConfig, pki_types::ServerName};
@@ -30,6 +32,12 @@ use super::{
     tls,
 };
 
+/// A connection fails once the other machine has acknowledged nothing for this long.
+const SILENCE_LIMIT: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// Idle connections close before a request times out, so that its retry cannot take another dead one.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Opens a stream to the API server, before its TLS handshake. The stream is encrypted if it leads to an HTTPS proxy.
 type Dialer = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
 
@@ -39,14 +47,24 @@ pub(super) fn client(config: &Config, cluster: &Cluster, proxy: Option<Proxy>) -
     let name = cluster.tls_server_name.clone().map(ServerName::try_from).transpose();
     let name = name.map_err(|error| Error::Kubeconfig(format!("the kubeconfig's tls-server-name: {error}")))?;
     let tls = Tls { config: tls::client_config(config, cluster)?, name };
+    build(config, authorization, &tls, proxy)
+}
 
-    let mut connector = TimeoutConnector::new(tls.over(dialer(proxy, &tls)));
+/// Uses kube's TLS settings, which follow the rotation of the cluster's CA.
+pub(super) fn in_cluster_client(config: &Config) -> Result<Client, Error> {
+    build(config, config.auth_layer()?, &Tls { config: config.rustls_client_config()?, name: None }, None)
+}
+
+fn build(config: &Config, authorization: Option<AuthLayer>, tls: &Tls, proxy: Option<Proxy>) -> Result<Client, Error> {
+    let mut connector = TimeoutConnector::new(tls.over(dialer(tcp_connector(config), proxy, tls)));
     connector.set_connect_timeout(config.connect_timeout);
     connector.set_read_timeout(config.read_timeout);
     connector.set_write_timeout(config.write_timeout);
     connector.set_reset_reader_on_write(config.reset_reader_on_write);
-    let http: legacy::Client<_, Body> =
-        legacy::Builder::new(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector);
+    let http: legacy::Client<_, Body> = legacy::Builder::new(TokioExecutor::new())
+        .pool_timer(TokioTimer::new())
+        .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+        .build(connector);
 
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
@@ -85,9 +103,21 @@ impl Tls {
     }
 }
 
-fn dialer(proxy: Option<Proxy>, tls: &Tls) -> Dialer {
+fn tcp_connector(config: &Config) -> HttpConnector {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
+    // A person's command sets no timeout, and outlasts a gap in the network.
+    if config.read_timeout.is_some() {
+        tcp.set_connect_timeout(Some(SILENCE_LIMIT));
+        tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
+        tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+        #[cfg(target_os = "linux")]
+        tcp.set_tcp_user_timeout(Some(SILENCE_LIMIT));
+    }
+    tcp
+}
+
+fn dialer(tcp: HttpConnector, proxy: Option<Proxy>, tls: &Tls) -> Dialer {
     let Some(Proxy { url, is_socks, login }) = proxy else {
         return Dialer::new(tcp.map_response(MaybeHttpsStream::Http).map_err(BoxError::from));
     };

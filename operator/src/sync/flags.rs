@@ -32,7 +32,7 @@ pub struct Flags {
     /// File with a token to log in with, such as a ServiceAccount's
     #[arg(long, value_name = "FILE", conflicts_with = "user")]
     token_file: Option<PathBuf>,
-    /// Name that distinguishes this Kubernetes cluster's records from those of others
+    /// Name that distinguishes this sync's records from those of other namespaces and Kubernetes clusters
     #[arg(long, value_name = "NAME", value_parser = name)]
     installation: String,
     /// Namespace to watch; may be repeated [default: the Pod's own]
@@ -78,8 +78,22 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub(super) fn lock(&self) -> String {
+    pub(super) fn election(&self, namespace_uid: &str) -> String {
+        format!("conclave-sync/{}/leaders/{namespace_uid}", self.installation)
+    }
+
+    pub(super) fn name_lock(&self) -> String {
         format!("conclave-sync/{}/lock", self.installation)
+    }
+
+    pub(super) fn describe_taken_name(&self) -> String {
+        format!(
+            "the installation name {} is in use by a sync in another namespace or Kubernetes cluster; give one of them \
+             another name, or if that sync is gone for good, wait until its exports expire or run \
+             `conclavectl del --prefix {}`",
+            self.installation,
+            self.marker_prefix(),
+        )
     }
 
     pub(super) fn marker_prefix(&self) -> String {

@@ -1,28 +1,32 @@
 //! The sync: copies between Kubernetes' Services and Conclave's catalog, as an ordinary client of both.
 //!
-//! The process that holds the lock serves a `term`. In it, `scope` watches the Services and EndpointSlices of each
-//! namespace, and starts one task for each `import` and `export`. Their decisions are in the two `plan` modules, which
-//! do no I/O.
+//! A process is a `candidate` while it has `contact` with the API server, and serves a `term` while it leads. In a term,
+//! `scope` watches the Services and EndpointSlices of each namespace, and starts one task for each `import` and `export`.
+//! Their decisions are in the two `plan` modules, which do no I/O.
 //!
 //! An installation keeps these keys:
 //!
 //! | Key | Purpose |
 //! |---|---|
-//! | `conclave-sync/INSTALLATION/lock/…` | The lock |
+//! | `conclave-sync/INSTALLATION/leaders/UID/…` | The election among the Pods of one namespace |
+//! | `conclave-sync/INSTALLATION/lock/…` | The *name lock*, which the leader needs for exports |
 //! | `conclave-sync/INSTALLATION/exports/NAMESPACE/SERVICE` | A *marker*, which tells the next leader the name and lease of an export |
 //! | `NAME/INSTALLATION-ADDRESS` | An exported record |
 //!
-//! The lock's value and the markers end with the UID of the sync's own namespace. It tells apart installations that
+//! The locks' values and the markers end with the UID of the sync's own namespace. It tells apart installations that
 //! were given one name, and survives a reinstallation.
 //!
 //! # Invariants
 //!
 //! - A task writes only after both sides are completely listed. An error is never an empty list.
-//! - Writes to Conclave are fenced by the lock. A write to Kubernetes starts only while the lock is held.
+//! - Writes to Conclave are fenced by the name lock. A write to Kubernetes starts only while the process leads.
+//! - A process that the API server does not answer leaves both queues, and only renews the exports.
 //! - Services share no task and no lease, so the failure of one affects no other.
 //! - The work for a change does not grow with the number of instances.
 //! - The end of a term removes nothing, and a term that finds both sides equal writes nothing.
 
+mod candidate;
+mod contact;
 mod export;
 mod feed;
 mod flags;
@@ -37,23 +41,13 @@ mod term;
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
-use conclave_client::{Backoff, Client, Error, Session, SessionOptions, status::is_quota_error};
-use k8s_openapi::api::core::v1::Namespace;
-use kube::{Api, ResourceExt};
-use tokio::time::{Instant, sleep, timeout};
+use conclave_client::{Backoff, Client, Error, Session};
+use tokio::time::sleep;
 
+use self::{candidate::Candidate, flags::Settings};
 pub use self::{flags::Flags, metrics::Metrics};
-use self::{
-    flags::Settings,
-    term::{REQUEST_TIMEOUT, Term},
-};
 
-/// Bounds the wait to release the lock. After that, the session expires by itself.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Bounds a listing of the lock's queue.
-const MAX_CANDIDATES: u32 = 1_000;
-
-/// Syncs whenever this process holds the lock, until `stop` completes.
+/// Syncs whenever this process leads, until `stop` completes.
 ///
 /// # Errors
 /// Fails if a flag or the file that it names is unusable. Everything else is retried.
@@ -72,20 +66,39 @@ pub async fn run(
         () = &mut stop => return Ok(()),
     };
 
-    let namespace_uid = tokio::select! {
-        uid = own_namespace_uid(&kubernetes) => uid,
-        never = keep_renewing(&conclave, &settings) => match never {},
-        () = &mut stop => return Ok(()),
-    };
-
-    let candidate = Candidate { settings, namespace_uid, conclave, kubernetes, metrics };
     let mut session = None;
     tokio::select! {
-        () = candidate.run(&mut session) => {}
+        never = Box::pin(stand_while_answered(settings, conclave, kubernetes, metrics, &mut session)) => match never {},
         () = stop => {}
     }
-    close(&mut session).await;
+    candidate::close(&mut session).await;
     Ok(())
+}
+
+/// Stands for election whenever the API server answers. It leaves its current session in `session`.
+async fn stand_while_answered(
+    settings: Settings,
+    conclave: Client,
+    kubernetes: kube::Client,
+    metrics: Arc<Metrics>,
+    session: &mut Option<Session>,
+) -> Infallible {
+    let namespace_uid = renew_until_answered(&conclave, &settings, &kubernetes, None).await;
+    let candidate = Candidate { settings, namespace_uid, conclave, kubernetes, metrics };
+    let Candidate { settings, namespace_uid, conclave, kubernetes, .. } = &candidate;
+    loop {
+        tokio::select! {
+            never = candidate.run(session) => match never {},
+            () = contact::until_silent(kubernetes) => {}
+        }
+
+        tracing::warn!(
+            "the API server has not answered for {:?}; leaving the work to another Pod",
+            contact::SILENCE_LIMIT
+        );
+        candidate::close(session).await;
+        renew_until_answered(conclave, settings, kubernetes, Some(namespace_uid)).await;
+    }
 }
 
 async fn connect(flags: &Flags) -> Result<Client, Error> {
@@ -101,113 +114,25 @@ async fn connect(flags: &Flags) -> Result<Client, Error> {
     }
 }
 
-async fn own_namespace_uid(kubernetes: &kube::Client) -> String {
-    let namespace = kubernetes.default_namespace();
-    let namespaces = Api::<Namespace>::all(kubernetes.clone());
-    let mut backoff = Backoff::default();
+/// Keeps the exports alive, since no other Pod may reach the API server either. Returns the UID of the sync's namespace.
+async fn renew_until_answered(
+    conclave: &Client,
+    settings: &Settings,
+    kubernetes: &kube::Client,
+    namespace_uid: Option<&str>,
+) -> String {
+    let mut answer = pin!(contact::until_answered(kubernetes));
+    // At a start, the API server usually answers before this pause ends.
+    let mut pause = if namespace_uid.is_none() { Duration::from_secs(1) } else { Duration::ZERO };
     loop {
-        let error = match timeout(REQUEST_TIMEOUT, namespaces.get(namespace)).await {
-            Ok(Ok(found)) => return found.uid().unwrap_or_default(),
-            Ok(Err(error)) => error.to_string(),
-            Err(error) => error.to_string(),
+        let renewal = async {
+            sleep(pause).await;
+            export::renew_all(conclave, settings, namespace_uid).await;
         };
-        tracing::warn!(error, namespace, "cannot get the sync's own namespace; retrying");
-        backoff.wait().await;
-    }
-}
-
-/// Keeps the exports alive for a process that starts while the API server is down.
-async fn keep_renewing(conclave: &Client, settings: &Settings) -> Infallible {
-    // Usually, the API server answers before this pause ends.
-    sleep(Duration::from_secs(1)).await;
-    loop {
-        export::renew_all(conclave, settings).await;
-        sleep(settings.renewal_interval()).await;
-    }
-}
-
-async fn close(session: &mut Option<Session>) {
-    if let Some(session) = session.take() {
-        _ = timeout(CLOSE_TIMEOUT, session.close()).await;
-    }
-}
-
-struct Candidate {
-    settings: Settings,
-    namespace_uid: String,
-    conclave: Client,
-    kubernetes: kube::Client,
-    metrics: Arc<Metrics>,
-}
-
-impl Candidate {
-    /// Never returns. It leaves its current session in `session`, for the caller to close.
-    async fn run(&self, session: &mut Option<Session>) {
-        let mut backoff = Backoff::default();
-        loop {
-            let Err(error) = self.lead(session).await;
-            tracing::warn!(%error, lock = self.settings.lock(), "cannot get or keep the lock; retrying");
-            close(session).await;
-
-            // A full store refuses the lock to every candidate, and that must not let the exports expire.
-            if matches!(&error, Error::Refused { text, .. } if is_quota_error(text)) {
-                export::renew_all(&self.conclave, &self.settings).await;
-            }
-            backoff.wait().await;
+        tokio::select! {
+            uid = &mut answer => return uid,
+            () = renewal => {}
         }
-    }
-
-    /// Waits for the lock, and serves one term.
-    async fn lead(&self, session: &mut Option<Session>) -> Result<Infallible, Error> {
-        self.check_name().await?;
-        let session = session.insert(Session::begin(&self.conclave, SessionOptions::default()).await?);
-        let connected_since = Instant::now();
-
-        tracing::info!(lock = self.settings.lock(), "waiting for the lock");
-        let election = session.election(self.settings.lock());
-        let leader = tokio::select! {
-            leader = election.campaign(format!("{} {}", self.settings.identity, self.namespace_uid)) => leader?,
-            Err(error) = self.become_ready_once_queued(session) => return Err(error),
-            // A standby starts over too, so that `connected_since` tells how recently Conclave may have been restored.
-            () = session.unprotected() => return Err(Error::SessionLost),
-        };
-
-        self.check_name().await?;
-        self.metrics.set_ready(true);
-
-        tracing::info!("leading");
-        let term = Arc::new(Term::new(self, leader, connected_since));
-        term.leader.run(term.serve()).await?
-    }
-
-    async fn become_ready_once_queued(&self, session: &Session) -> Result<(), Error> {
-        let lock = self.settings.lock();
-        let mut backoff = Backoff::default();
-        while !self.conclave.participants(&lock, MAX_CANDIDATES).await?.iter().any(|kv| kv.lease == session.id()) {
-            backoff.wait().await;
-        }
-        self.check_name().await?;
-        self.metrics.set_ready(true);
-        Ok(())
-    }
-
-    /// Fails if the lock or an export belongs to another installation with this name.
-    async fn check_name(&self) -> Result<(), Error> {
-        let holder = self.conclave.leader(&self.settings.lock()).await?;
-        let markers = export::markers(&self.conclave, &self.settings).await?;
-        if holder.is_none_or(|holder| holder.value.ends_with(self.namespace_uid.as_bytes()))
-            && markers.iter().all(|(_, marker)| marker.namespace_uid == self.namespace_uid)
-        {
-            return Ok(());
-        }
-
-        self.metrics.set_ready(false);
-        Err(Error::BadArgument(format!(
-            "the installation name {} is in use by a sync in another namespace or Kubernetes cluster; choose another \
-             name, or if that sync is gone for good, wait until its exports expire or run \
-             `conclavectl del --prefix {}`",
-            self.settings.installation,
-            self.settings.marker_prefix(),
-        )))
+        pause = settings.renewal_interval();
     }
 }

@@ -10,7 +10,8 @@ use tokio::{
 };
 
 use super::{
-    Candidate, Metrics,
+    Metrics,
+    candidate::Candidate,
     export::{self, Leases},
     flags::Settings,
     scope::{self, View},
@@ -21,7 +22,7 @@ const SLICE_REQUESTS: usize = 32;
 const EVENT_REQUESTS: usize = 4;
 /// The limit on concurrent listings of Conclave's keys, which bounds their memory.
 const LISTINGS: usize = 16;
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const METRIC_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Term {
@@ -31,7 +32,9 @@ pub(super) struct Term {
     pub(super) conclave: Client,
     pub(super) kubernetes: kube::Client,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) leader: Leader,
+    leader: Arc<Leader>,
+    /// Without it, the term only imports.
+    name_lock: Option<Arc<Leader>>,
     /// Since when this process has been in contact with Conclave without a break.
     pub(super) connected_since: Instant,
     pub(super) leases: Leases,
@@ -41,7 +44,12 @@ pub(super) struct Term {
 }
 
 impl Term {
-    pub(super) fn new(candidate: &Candidate, leader: Leader, connected_since: Instant) -> Self {
+    pub(super) fn new(
+        candidate: &Candidate,
+        leader: Arc<Leader>,
+        name_lock: Option<Arc<Leader>>,
+        connected_since: Instant,
+    ) -> Self {
         Self {
             settings: candidate.settings.clone(),
             namespace_uid: candidate.namespace_uid.clone(),
@@ -49,6 +57,7 @@ impl Term {
             kubernetes: candidate.kubernetes.clone(),
             metrics: Arc::clone(&candidate.metrics),
             leader,
+            name_lock,
             connected_since,
             leases: Leases::default(),
             slice_requests: Semaphore::new(SLICE_REQUESTS),
@@ -57,9 +66,14 @@ impl Term {
         }
     }
 
+    pub(super) fn may_export(&self) -> bool {
+        self.name_lock.is_some()
+    }
+
     /// Syncs until the future is dropped, which ends all its tasks.
     pub(super) async fn serve(self: &Arc<Self>) -> Result<Infallible, Error> {
-        let mut markers = export::markers(&self.conclave, &self.settings).await?;
+        let mut markers =
+            if self.may_export() { export::markers(&self.conclave, &self.settings).await? } else { Vec::new() };
         for (service, marker) in &markers {
             self.leases.insert(marker.lease, service);
         }
@@ -88,21 +102,22 @@ impl Term {
         }
     }
 
-    /// Applies `operations` to Conclave, if this process still holds the lock. Returns the revision.
+    /// Applies `operations` to Conclave, if this process still holds the name lock. Returns the revision.
     pub(super) async fn commit(&self, operations: Vec<RequestOp>) -> Result<i64, Error> {
-        let fenced = self.conclave.transaction().when(self.leader.guard().fence());
+        let name_lock = self.name_lock.as_ref().ok_or(Error::Fenced)?;
+        let fenced = self.conclave.transaction().when(name_lock.guard().fence());
         let outcome = operations.into_iter().fold(fenced, |txn, operation| txn.then(operation)).commit().await?;
         if outcome.succeeded { Ok(outcome.revision) } else { Err(Error::Fenced) }
     }
 
-    /// Sends a request to the API server once `limit` admits it, if this process still holds the lock.
+    /// Sends a request to the API server once `limit` admits it, if this process still leads.
     pub(super) async fn request<T>(
         &self,
         limit: &Semaphore,
         request: impl Future<Output = kube::Result<T>>,
     ) -> kube::Result<T> {
         let _permit = limit.acquire().await;
-        if self.leader.should_stop() {
+        if self.leader.should_stop() || self.name_lock.as_ref().is_some_and(|lock| lock.should_stop()) {
             return Err(kube::Error::Service(Error::Fenced.into()));
         }
         let response = timeout(REQUEST_TIMEOUT, request).await;

@@ -37,9 +37,10 @@ pub(in crate::sync) async fn markers(client: &Client, settings: &Settings) -> Re
     Ok(markers.collect())
 }
 
-/// Tries once to renew the leases of all exports. That needs no lock.
-pub(in crate::sync) async fn renew_all(client: &Client, settings: &Settings) {
-    let markers = markers(client, settings).await.unwrap_or_default();
+/// Tries once to renew the leases of all exports. That needs no lock. A known `namespace_uid` excludes those of others.
+pub(in crate::sync) async fn renew_all(client: &Client, settings: &Settings, namespace_uid: Option<&str>) {
+    let mut markers = markers(client, settings).await.unwrap_or_default();
+    markers.retain(|(_, marker)| namespace_uid.is_none_or(|uid| uid == marker.namespace_uid));
     let renew = |(_, marker): (ObjectName, Marker)| async move { _ = client.renew_lease(marker.lease).await };
     stream::iter(markers).for_each_concurrent(CONCURRENT_RENEWALS, renew).await;
 }

@@ -24,7 +24,7 @@ use self::{
 };
 use super::{
     metrics::Counted,
-    problem::{Problem, Problems, is_denied},
+    problem::{Problem, Problems, Reason, is_denied},
     scope::{ObjectName, View},
     term::Term,
 };
@@ -72,6 +72,12 @@ struct Exporter<'t> {
 
 impl Exporter<'_> {
     async fn run(&mut self, problems: &Problems) {
+        if !self.term.may_export() {
+            problems.set([Problem::new(Reason::ExportFailed, self.term.settings.describe_taken_name())]);
+            _ = self.view.wait_for(|view| view.intents.export.is_none()).await;
+            return;
+        }
+
         let mut backoff = Backoff::default();
         loop {
             self.lease.renew_if_due().await;
