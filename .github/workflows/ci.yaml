@@ -33,7 +33,7 @@ jobs:
           # Compatibility tests read earlier releases from the history.
           fetch-depth: 0
           persist-credentials: false
-      - uses: actions/cache@v4
+      - uses: actions/cache@v5
         with:
           # RocksDB, the last release, the test tools, and the checkout with its Rust artifacts.
           path: |
@@ -41,5 +41,5 @@ jobs:
             /usr/local/cargo/registry
           key: build-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'scripts/*.sh') }}
           restore-keys: build-
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: .ci/run
