@@ -202,8 +202,8 @@ refuse conclave "one of url and claim" --set backup.schedule=@daily
 refuse conclave "needs restore.backup" --set restore.place.claim=backups
 release=a-name-that-is-much-longer-than-any-member-could-bear refuse conclave "45 characters"
 sync=--values=charts/conclave-sync/ci/plain-values.yaml
-refuse conclave-sync "installation is needed"
-refuse conclave-sync "conclave.endpoints is needed" --set installation=east
+release=with.a.dot refuse conclave-sync "installation is needed" "$sync" --set installation=
+refuse conclave-sync "conclave.endpoints is needed"
 refuse conclave-sync installation "$sync" --set installation=a/b
 refuse conclave-sync endpoints "$sync" --set 'conclave.endpoints={orders:2379}'
 refuse conclave-sync exportTtlSeconds "$sync" --set exportTtlSeconds=10m

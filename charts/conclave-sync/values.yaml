@@ -1,6 +1,6 @@
 ## @section Sync
 
-## @param installation Required. A name that no other sync of the Conclave cluster has, in letters, digits and dashes
+## @param installation A name that no other sync of the Conclave cluster has, in letters, digits and dashes. Defaults to `NAMESPACE-RELEASE`. If it is empty at an upgrade, the installed name stays
 installation: ""
 ## @param exportTtlSeconds Time for which exported instances outlive the sync
 exportTtlSeconds: 600
@@ -47,6 +47,8 @@ conclave:
 login:
   ## @param login.tokenAudience Log in with the ServiceAccount's token for this audience, such as `orders.shop.svc`
   tokenAudience: ""
+  ## @param login.tokenLifetimeSeconds Lifetime of that token, within the members' `max-lifetime`. Exports outlast an outage of the API server for a fifth of it
+  tokenLifetimeSeconds: 86400
   ## @param login.certificateSecret Log in with `tls.crt` and `tls.key` from this Secret
   certificateSecret: ""
   ## @param login.user Log in as this user, with a password

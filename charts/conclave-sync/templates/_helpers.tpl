@@ -38,6 +38,21 @@ helm.sh/chart: {{ include "conclave-sync.labelValue" (printf "%s-%s" .Chart.Name
 {{- end }}
 {{- end }}
 
+{{- /* Without a value, an upgrade keeps the installed name, because a new one would orphan the sync's slices. */}}
+{{- define "conclave-sync.installation" -}}
+{{- $name := .Values.installation }}
+{{- if not $name }}
+{{- $name = printf "%s-%s" .Release.Namespace .Release.Name }}
+{{- $installed := lookup "apps/v1" "Deployment" .Release.Namespace (include "conclave-sync.fullname" .) }}
+{{- range dig "spec" "template" "spec" "containers" list $installed }}
+{{- range .args }}
+{{- if hasPrefix "--installation=" . }}{{ $name = trimPrefix "--installation=" . }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $name }}
+{{- end }}
+
 {{- define "conclave-sync.image" -}}
 {{- if .Values.image.digest }}{{ .Values.image.repository }}@{{ .Values.image.digest }}
 {{- else }}{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}

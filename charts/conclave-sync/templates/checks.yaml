@@ -1,7 +1,8 @@
 {{- $login := .Values.login }}
 {{- $ca := .Values.conclave.ca }}
-{{- if not .Values.installation }}
-{{- fail "installation is needed: choose a name that no other sync of this Conclave cluster has, such as the Kubernetes cluster's" }}
+{{- $installation := include "conclave-sync.installation" . }}
+{{- if or (gt (len $installation) 63) (contains "." $installation) }}
+{{- fail (printf "installation is needed, because its default %s has a dot or more than 63 characters: choose a name that no other sync of this Conclave cluster has" $installation) }}
 {{- end }}
 {{- if not .Values.conclave.endpoints }}
 {{- fail "conclave.endpoints is needed: list the cluster's client URLs, such as {https://orders.shop.svc:2379}" }}

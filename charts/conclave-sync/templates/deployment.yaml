@@ -13,7 +13,9 @@
 {{- $flags = append $flags "--cacert=/run/conclave/ca.crt" }}
 {{- end }}
 {{- if $login.tokenAudience }}
-{{- $sources = append $sources (dict "serviceAccountToken" (dict "path" "token" "audience" $login.tokenAudience "expirationSeconds" 3600)) }}
+{{- /* `helm upgrade --reuse-values` omits the defaults that the installed chart lacked. */}}
+{{- $lifetime := int (default 86400 $login.tokenLifetimeSeconds) }}
+{{- $sources = append $sources (dict "serviceAccountToken" (dict "path" "token" "audience" $login.tokenAudience "expirationSeconds" $lifetime)) }}
 {{- $flags = append $flags "--token-file=/run/conclave/token" }}
 {{- else if $login.certificateSecret }}
 {{- $items := list (dict "key" "tls.crt" "path" "tls.crt") (dict "key" "tls.key" "path" "tls.key") }}
@@ -64,7 +66,7 @@ spec:
           command: [conclave-operator]
           args:
             - sync
-            - "--installation={{ .Values.installation }}"
+            - "--installation={{ include "conclave-sync.installation" . }}"
             - "--endpoints={{ join "," .Values.conclave.endpoints }}"
             {{- range $flags }}
             - {{ . | quote }}

@@ -1,0 +1,156 @@
+"""Which Pod of the sync works: without the API server, beside a namesake, and beside the previous release."""
+
+import json
+import os
+import socket
+import subprocess
+import threading
+import unittest
+from contextlib import suppress
+
+from pods import ROOT, Manifest, first, render
+from synced import IMPORT, Sync, Synced
+
+CHART = ROOT / "charts/conclave-sync"
+ENDPOINTS = {"conclave": {"endpoints": ["http://conclave:2379"]}}
+NAME_LOCK = "conclave-sync/east/lock"
+FIRST, SECOND = "10.1.0.1", "10.1.0.2"
+POD = "10.2.0.1"
+
+
+def installation(deployment: Manifest) -> str:
+    arguments = deployment["spec"]["template"]["spec"]["containers"][0]["args"]
+    return str(next(one for one in arguments if one.startswith("--installation=")).removeprefix("--installation="))
+
+
+class Link:
+    """Forwards connections to an API server. While it is not `open`, it forwards nothing and closes nothing."""
+
+    def __init__(self, host: str) -> None:
+        self.host = host
+        self.open = threading.Event()
+        self.open.set()
+        self.listener = socket.create_server((host, 0))
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def close(self) -> None:
+        self.open.set()
+        self.listener.shutdown(socket.SHUT_RDWR)
+        self.listener.close()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                threading.Thread(target=self._join, args=[self.listener.accept()[0]], daemon=True).start()
+
+    def _join(self, near: socket.socket) -> None:
+        with suppress(OSError), near, socket.create_connection((self.host, 6443)) as far:
+            threading.Thread(target=self._forward, args=[far, near], daemon=True).start()
+            self._forward(near, far)
+
+    def _forward(self, source: socket.socket, target: socket.socket) -> None:
+        with suppress(OSError):
+            while data := source.recv(65536):
+                self.open.wait()
+                target.sendall(data)
+            target.shutdown(socket.SHUT_RDWR)
+
+
+class Rendering(unittest.TestCase):
+    def test_the_default_name_has_the_namespace_and_the_release(self) -> None:
+        self.assertEqual(installation(first(render(ENDPOINTS, CHART), "Deployment")), "shop-shop")
+
+    def test_the_token_outlasts_four_hours_without_the_api_server(self) -> None:
+        deployment = first(render(ENDPOINTS | {"login": {"tokenAudience": "orders"}}, CHART), "Deployment")
+        [source] = deployment["spec"]["template"]["spec"]["volumes"][0]["projected"]["sources"]
+        hours = source["serviceAccountToken"]["expirationSeconds"] / 3600
+
+        # The kubelet renews a token when a fifth of its lifetime is left. Members accept 25 hours by default.
+        self.assertGreater(hours / 5, 4)
+        self.assertLessEqual(hours, 25)
+
+
+class Handovers(Synced):
+    """The Service `web` imports one machine."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.start_member()
+        self.add_user("east", exports=("shop",), imports=("web",))
+        self.register("web", FIRST)
+        self.kubernetes.create_service("web", {IMPORT: "web"})
+
+    def start_behind_link(self, name: str) -> tuple[Sync, Link]:
+        link = Link(self.kubernetes.host)
+        self.addCleanup(link.close)
+        sync = Sync(self, name, self.kubernetes, self.values() | {"exportTtlSeconds": 10})
+        kubeconfig = self.directory(f"credentials-{name}") / "kubeconfig"
+        config = json.loads(kubeconfig.read_text())
+        config["clusters"][0]["cluster"]["server"] = f"https://{link.host}:{link.listener.getsockname()[1]}"
+        kubeconfig.write_text(json.dumps(config))
+        sync.start()
+        self.until(f"{name} is ready", lambda: sync.passes("readinessProbe"))
+        return sync, link
+
+    def test_syncs_without_the_api_server_resign_and_keep_everything_until_one_reaches_it(self) -> None:
+        self.kubernetes.export("shop", POD)
+        leader, leaders_link = self.start_behind_link("leader")
+        self.until_imported("web", FIRST)
+        self.until_exported("shop", POD)
+        standby, standbys_link = self.start_behind_link("standby")
+        before = self.kubernetes.slice_versions("web"), self.records("shop")
+
+        leaders_link.open.clear()
+        standbys_link.open.clear()
+        self.until("both leave the queue", lambda: not self.records("conclave-sync/east/leaders"))
+        self.assert_stays(lambda: (self.kubernetes.slice_versions("web"), self.records("shop")), before, seconds=11)
+        self.assertTrue(leader.passes("livenessProbe"))
+
+        standbys_link.open.set()
+        self.register("web", SECOND)
+        self.until_imported("web", FIRST, SECOND)
+        self.assertEqual((leader.leads(), standby.leads()), (False, True))
+
+        leaders_link.open.set()
+        standby.stop()
+        self.until("the former leader leads again", leader.leads)
+
+    def test_a_namesake_that_has_the_lock_stops_no_import(self) -> None:
+        namesake = self.start_sync("namesake")
+        self.until_imported("web", FIRST)
+
+        self.kubernetes.enter_new_namespace()
+        self.kubernetes.create_service("web", {IMPORT: "web"})
+        self.kubernetes.export("shop", POD)
+        self.start_sync()
+        self.until_imported("web", FIRST)
+        self.until_warned("shop", "ExportFailed", "name east is in use")
+        self.assertEqual(self.exported("shop"), [])
+
+        namesake.stop()
+        self.until_exported("shop", POD)
+
+    def test_a_sync_of_the_previous_release_and_a_new_one_take_turns(self) -> None:
+        released = subprocess.check_output([ROOT / "scripts/released.sh", "0.6.0"], text=True).strip()
+        old = Sync(self, "old", self.kubernetes, self.values())
+        old.spec["containers"][0]["command"] = [os.path.join(released, "conclave-operator")]
+        old.start()
+        self.until_imported("web", FIRST)
+
+        new = self.start_sync("new")
+        self.until("the new sync queues", lambda: len(self.records(NAME_LOCK)) == 2 and new.passes("readinessProbe"))
+        self.assert_stays(lambda: (old.leads(), new.leads()), (True, False), seconds=2)
+        old.stop()
+        self.until("the new sync leads", new.leads)
+
+        old.start()
+        self.until("the old sync queues", lambda: old.passes("readinessProbe"))
+        self.assertEqual((old.leads(), new.leads()), (False, True))
+        new.stop()
+        self.until("the old sync leads", old.leads)
+
+    def test_an_upgrade_without_a_name_keeps_the_installed_one(self) -> None:
+        self.kubernetes.install_sync(self.values())
+        self.kubernetes.release("east-conclave-sync", "conclave-sync", ENDPOINTS)
+        path = f"/apis/apps/v1/namespaces/{self.kubernetes.namespace}/deployments/east-conclave-sync"
+        self.assertEqual(installation(self.kubernetes.call("GET", path)), "east")
