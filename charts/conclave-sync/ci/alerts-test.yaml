@@ -17,6 +17,13 @@ tests:
       - {eval_time: 9m, alertname: ConclaveSyncExportsExpiring}
       - {eval_time: 30m, alertname: ConclaveSyncExportsExpiring}
       - {eval_time: 30m, alertname: ConclaveSyncServicesFail}
+  - name: a workload is scaled to zero
+    interval: 1m
+    input_series:
+      - {series: 'conclave_sync_empty_services{namespace="trial", job="trial-conclave-sync", pod="a"}', values: 1x30}
+      - {series: 'conclave_sync_failing_services{namespace="trial", job="trial-conclave-sync", pod="a"}', values: 0x30}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: ConclaveSyncServicesFail}
   - name: the sync is gone, and the alert leaves eight of the ten minutes
     interval: 1m
     input_series:
@@ -52,6 +59,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, namespace: trial, job: trial-conclave-sync}
             exp_annotations:
-              summary: The Conclave sync cannot import or export some Services
+              summary: Some Services of the Conclave sync cannot work
               description: "Failing Services: 1. Their Events name the cause."
               runbook_url: https://wiki.example.com/conclave#conclavesyncservicesfail

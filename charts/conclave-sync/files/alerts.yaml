@@ -17,10 +17,11 @@ rules:
     annotations:
       summary: Exported instances will expire
       description: The Conclave sync has not renewed them for half of their TTL.
+  # conclave_sync_empty_services has no alert, because it also counts workloads that are scaled to zero.
   - alert: ConclaveSyncServicesFail
     expr: max by (namespace, job) (conclave_sync_failing_services{namespace="$namespace", job="$name"}) > 0
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: The Conclave sync cannot import or export some Services
+      summary: Some Services of the Conclave sync cannot work
       description: "Failing Services: {{ $value }}. Their Events name the cause."

@@ -6,6 +6,8 @@ use conclave_client::Record;
 use k8s_openapi::api::core::v1::{Service, ServicePort};
 use kube::ResourceExt;
 
+use super::state::Facts;
+
 const IMPORT: &str = "conclave.dev/import";
 const EXPORT: &str = "conclave.dev/export";
 const PORT: &str = "conclave.dev/port";
@@ -22,6 +24,7 @@ pub(super) struct Intents {
     pub(super) import: Intent<Import>,
     pub(super) export: Intent<Export>,
     pub(super) has_selector: bool,
+    pub(super) facts: Facts,
     /// The load balancer's addresses, with the port 0.
     pub(super) load_balancer: Vec<String>,
     /// The number and name of each port.
@@ -78,6 +81,7 @@ impl Intents {
             import: annotation(service, IMPORT).map(|name| import(service, name)),
             export: annotation(service, EXPORT).map(|name| export(service, name)),
             has_selector: spec.and_then(|spec| spec.selector.as_ref()).is_some_and(|selector| !selector.is_empty()),
+            facts: Facts::of(service),
             load_balancer: load_balancer_addresses(service, 0),
             ports: ports.map(|port| (port.port, port.name.clone().unwrap_or_default())).collect(),
         }

@@ -20,6 +20,7 @@ pub struct Metrics {
     pub(super) imports: IntGauge,
     pub(super) exports: IntGauge,
     pub(super) failing: IntGauge,
+    pub(super) empty: IntGauge,
     pub(super) kubernetes_writes: IntCounter,
     pub(super) conclave_writes: IntCounter,
 }
@@ -43,7 +44,11 @@ impl Default for Metrics {
             exports: services.with_label_values(&["export"]),
             failing: gauge(
                 "conclave_sync_failing_services",
-                "Number of imports and exports that fail, and of namespaces that cannot be read.",
+                "Number of imports and exports that fail, of Services that cannot work, and of unreadable namespaces.",
+            ),
+            empty: gauge(
+                "conclave_sync_empty_services",
+                "Number of Services without a usable endpoint or instance for 30 s, even if scaled to zero.",
             ),
             kubernetes_writes: writes.with_label_values(&["kubernetes"]),
             conclave_writes: writes.with_label_values(&["conclave"]),

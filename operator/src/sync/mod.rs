@@ -36,6 +36,7 @@ mod metrics;
 mod problem;
 mod scope;
 mod slice;
+mod state;
 mod tally;
 mod term;
 

@@ -22,6 +22,7 @@ use super::{
     intent::{Export, Import, Intent, Intents},
     metrics::Counted,
     slice::{Origin, SERVICE_LABEL, Slice, Slices},
+    state,
     term::Term,
 };
 use crate::control::api;
@@ -81,6 +82,8 @@ fn last_valid<T>(intent: Intent<T>, former: Option<T>) -> Option<T> {
 enum Direction {
     Import,
     Export,
+    /// Writes neither side, and reports the state of the Service.
+    State,
 }
 
 struct Scope {
@@ -213,6 +216,7 @@ impl Scope {
         let view = sender.borrow();
         let imports = view.is_listed && view.needs_importer();
         let exports = view.is_listed && view.intents.export.is_some();
+        let has_state = view.is_listed && state::is_needed(&view);
         let is_gone = view.intents.uid.is_none() && view.slices.is_empty() && sender.receiver_count() == 0;
         drop(view);
 
@@ -221,6 +225,9 @@ impl Scope {
         }
         if exports {
             self.start(service, Direction::Export, None);
+        }
+        if has_state {
+            self.start(service, Direction::State, None);
         }
         if is_gone {
             self.views.remove(service);
@@ -238,6 +245,7 @@ impl Scope {
             match direction {
                 Direction::Import => Box::pin(import::run(term, service.clone(), view)).await,
                 Direction::Export => Box::pin(export::run(term, service.clone(), view, marker)).await,
+                Direction::State => Box::pin(state::run(term, service.clone(), view)).await,
             }
             (service, direction)
         });

@@ -16,10 +16,10 @@ use super::intent::{Import, Port};
 
 pub(super) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 pub(super) const MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
-const MANAGER: &str = "sync.conclave.dev";
+pub(super) const MANAGER: &str = "sync.conclave.dev";
 pub(super) const POD_CONTROLLER: &str = "endpointslice-controller.k8s.io";
 const MIRRORING_CONTROLLER: &str = "endpointslicemirroring-controller.k8s.io";
-const INSTALLATION_LABEL: &str = "conclave.dev/installation";
+pub(super) const INSTALLATION_LABEL: &str = "conclave.dev/installation";
 
 /// The slices of one Service, by name.
 pub(super) type Slices = BTreeMap<String, Arc<Slice>>;
@@ -50,6 +50,7 @@ pub(super) enum Origin {
 pub(super) struct Endpoint {
     pub(super) ip: IpAddr,
     pub(super) is_ready: bool,
+    pub(super) is_terminating: bool,
     pub(super) zone: String,
 }
 
@@ -96,6 +97,7 @@ impl Endpoint {
             ip: endpoint.addresses.first()?.parse().ok()?,
             // With `publishNotReadyAddresses`, `ready` is always true.
             is_ready: ready != Some(false) && serving != Some(false) && terminating != Some(true),
+            is_terminating: terminating == Some(true),
             zone: endpoint.zone.clone().unwrap_or_default(),
         })
     }
