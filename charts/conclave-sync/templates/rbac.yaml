@@ -27,6 +27,8 @@ metadata:
   labels: {{- $labels | nindent 4 }}
 rules:
   - {apiGroups: [""], resources: [services], verbs: [get, list, watch]}
+  # An imported endpoint names its Pod and node. Imports also work without this rule.
+  - {apiGroups: [""], resources: [pods], verbs: [list, watch]}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [get, list, watch, create, update, patch, delete]}
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
   {{- if $.Capabilities.APIVersions.Has "security.openshift.io/v1" }}

@@ -3,12 +3,17 @@
 use std::net::{IpAddr, SocketAddr};
 
 use conclave_client::Record;
-use k8s_openapi::api::core::v1::{Service, ServicePort};
+use k8s_openapi::{
+    api::core::v1::{Service, ServicePort},
+    apimachinery::pkg::util::intstr::IntOrString,
+};
 use kube::ResourceExt;
 
 use super::state::Facts;
 
 const IMPORT: &str = "conclave.dev/import";
+const IMPORT_TAG: &str = "conclave.dev/import-tag";
+const IMPORT_PORTS: &str = "conclave.dev/import-ports";
 const EXPORT: &str = "conclave.dev/export";
 const PORT: &str = "conclave.dev/port";
 const EXPORT_ADDRESS: &str = "conclave.dev/export-address";
@@ -25,6 +30,8 @@ pub(super) struct Intents {
     pub(super) export: Intent<Export>,
     pub(super) has_selector: bool,
     pub(super) facts: Facts,
+    /// The name of a traffic policy that is `Local`.
+    pub(super) local_policy: Option<&'static str>,
     /// The load balancer's addresses, with the port 0.
     pub(super) load_balancer: Vec<String>,
     /// The number and name of each port.
@@ -34,7 +41,11 @@ pub(super) struct Intents {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Import {
     pub(super) name: String,
+    pub(super) tag: Option<String>,
+    /// The port that reaches each instance at the port that it registered.
     pub(super) port: Port,
+    /// Each reaches the instances' hosts at this number.
+    pub(super) further_ports: Vec<(Port, u16)>,
     /// The UID of the Service, which owns the slices.
     pub(super) owner: String,
 }
@@ -60,6 +71,20 @@ pub(super) struct Port {
     pub(super) app_protocol: Option<String>,
 }
 
+impl Port {
+    fn of(port: &ServicePort) -> Self {
+        let ServicePort { name, protocol, app_protocol, .. } = port.clone();
+        Self { name: name.unwrap_or_default(), protocol, app_protocol }
+    }
+}
+
+impl Import {
+    /// Returns the ports of a slice whose instances registered the port `registered`.
+    pub(super) fn ports(&self, registered: u16) -> Vec<(Port, u16)> {
+        [(self.port.clone(), registered)].into_iter().chain(self.further_ports.iter().cloned()).collect()
+    }
+}
+
 impl Intents {
     /// Removes the addresses that the Service's load balancer no longer has. They may belong to another one by now.
     pub(super) fn drop_released(&self, addresses: &mut Addresses) {
@@ -75,15 +100,15 @@ impl Intents {
             return Self::default();
         }
         let spec = service.spec.as_ref();
-        let ports = spec.and_then(|spec| spec.ports.as_ref()).into_iter().flatten();
         Self {
             uid: service.uid(),
             import: annotation(service, IMPORT).map(|name| import(service, name)),
             export: annotation(service, EXPORT).map(|name| export(service, name)),
             has_selector: spec.and_then(|spec| spec.selector.as_ref()).is_some_and(|selector| !selector.is_empty()),
             facts: Facts::of(service),
+            local_policy: local_policy(service),
             load_balancer: load_balancer_addresses(service, 0),
-            ports: ports.map(|port| (port.port, port.name.clone().unwrap_or_default())).collect(),
+            ports: ports(service).iter().map(|port| (port.port, port.name.clone().unwrap_or_default())).collect(),
         }
     }
 
@@ -108,15 +133,66 @@ fn service_type(service: &Service) -> Option<&str> {
 fn import(service: &Service, name: &str) -> Result<Import, String> {
     let name = service_name(IMPORT, name)?;
     refuse_circle(service)?;
-    let port = chosen_port(service)?.clone();
-    let port = Port { name: port.name.unwrap_or_default(), protocol: port.protocol, app_protocol: port.app_protocol };
-    Ok(Import { name, port, owner: service.uid().unwrap_or_default() })
+    let tag = annotation(service, IMPORT_TAG).map(tag).transpose()?;
+
+    let further = further_ports(service)?;
+    let port = chosen_port(service, &further)?;
+    if further.contains(&port) {
+        return Err(format!(
+            "{IMPORT_PORTS} must list only further ports, and not {}, which reaches the port that each instance \
+             registered",
+            port.port
+        ));
+    }
+
+    let further_ports = further.into_iter().map(with_target).collect::<Result<_, _>>()?;
+    Ok(Import { name, tag, port: Port::of(port), further_ports, owner: service.uid().unwrap_or_default() })
+}
+
+fn tag(text: &str) -> Result<String, String> {
+    match text.trim() {
+        tag if tag.is_empty() || tag.contains(',') => Err(format!("{IMPORT_TAG} must be one tag, not {text:?}")),
+        tag => Ok(tag.to_owned()),
+    }
+}
+
+/// Returns the listed ports in the Service's order, each once.
+fn further_ports(service: &Service) -> Result<Vec<&ServicePort>, String> {
+    let choices = annotation(service, IMPORT_PORTS).into_iter().flat_map(|list| list.split(',')).map(str::trim);
+    let listed = choices.map(|choice| {
+        find_port(service, choice).ok_or_else(|| {
+            format!("{IMPORT_PORTS} must list names or numbers of the Service's ports, with commas, not {choice:?}")
+        })
+    });
+    let listed = listed.collect::<Result<Vec<_>, _>>()?;
+    Ok(ports(service).iter().filter(|port| listed.contains(port)).collect())
+}
+
+fn with_target(port: &ServicePort) -> Result<(Port, u16), String> {
+    let number = match &port.target_port {
+        None => port.port,
+        Some(IntOrString::Int(number)) => *number,
+        Some(IntOrString::String(name)) => {
+            return Err(format!("{IMPORT_PORTS} needs a number as the targetPort of {}, not {name:?}", port.port));
+        }
+    };
+    let number = number.try_into().map_err(|_| format!("the targetPort {number} is not a port number"))?;
+    Ok((Port::of(port), number))
+}
+
+fn local_policy(service: &Service) -> Option<&'static str> {
+    let spec = service.spec.as_ref()?;
+    let policies = [
+        ("externalTrafficPolicy", &spec.external_traffic_policy),
+        ("internalTrafficPolicy", &spec.internal_traffic_policy),
+    ];
+    policies.into_iter().find(|(_, policy)| policy.as_deref() == Some("Local")).map(|(name, _)| name)
 }
 
 fn export(service: &Service, name: &str) -> Result<Export, String> {
     let name = service_name(EXPORT, name)?;
     refuse_circle(service)?;
-    let port = chosen_port(service)?;
+    let port = chosen_port(service, &[])?;
     let with_zones = match annotation(service, EXPORT_METADATA) {
         None | Some("false") => false,
         Some("true") => true,
@@ -154,19 +230,30 @@ fn service_name(key: &str, name: &str) -> Result<String, String> {
     }
 }
 
-fn chosen_port(service: &Service) -> Result<&ServicePort, String> {
+fn ports(service: &Service) -> &[ServicePort] {
+    service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default()
+}
+
+fn find_port<'s>(service: &'s Service, choice: &str) -> Option<&'s ServicePort> {
+    ports(service).iter().find(|port| port.name.as_deref() == Some(choice) || choice.parse() == Ok(port.port))
+}
+
+/// If only one port is not among `further`, it needs no annotation.
+fn chosen_port<'s>(service: &'s Service, further: &[&ServicePort]) -> Result<&'s ServicePort, String> {
     if service_type(service) == Some("ExternalName") {
         return Err("a Service of the type ExternalName has no endpoints to import or export".to_owned());
     }
 
-    let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default();
-    match (annotation(service, PORT), ports) {
-        (_, []) => Err("the Service needs a port".to_owned()),
+    if ports(service).is_empty() {
+        return Err("the Service needs a port".to_owned());
+    }
+
+    let others: Vec<_> = ports(service).iter().filter(|port| !further.contains(port)).collect();
+    match (annotation(service, PORT), others.as_slice()) {
+        (None, []) => Err(format!("{IMPORT_PORTS} must leave out the port that the instances registered")),
         (None, [port]) => Ok(port),
         (None, _) => Err(format!("the Service has several ports; choose one with {PORT}")),
-        (Some(choice), _) => ports
-            .iter()
-            .find(|port| port.name.as_deref() == Some(choice) || choice.parse() == Ok(port.port))
+        (Some(choice), _) => find_port(service, choice)
             .ok_or_else(|| format!("{PORT} must be the name or number of a port of the Service, not {choice:?}")),
     }
 }
@@ -202,6 +289,20 @@ mod tests {
         for choice in ["admin", "81"] {
             let import = intents(json!({IMPORT: "web", PORT: choice})).import;
             assert_eq!(import.map(|import| import.map(|import| import.port.name)), Some(Ok("admin".to_owned())));
+        }
+    }
+
+    #[test]
+    fn a_mistake_in_a_tag_or_in_further_ports_names_its_cause() {
+        for (annotations, cause) in [
+            (json!({IMPORT: "web", PORT: "80", IMPORT_TAG: " "}), "one tag"),
+            (json!({IMPORT: "web", PORT: "80", IMPORT_TAG: "a,b"}), "one tag"),
+            (json!({IMPORT: "web", IMPORT_PORTS: "admin,82"}), "\"82\""),
+            (json!({IMPORT: "web", IMPORT_PORTS: "admin, 80"}), "leave out"),
+            (json!({IMPORT: "web", PORT: "admin", IMPORT_PORTS: "81"}), "only further ports"),
+        ] {
+            let import = intents(annotations).import;
+            assert!(matches!(&import, Some(Err(mistake)) if mistake.contains(cause)), "{import:?}");
         }
     }
 

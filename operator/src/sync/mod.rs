@@ -22,7 +22,7 @@
 //! - Writes to Conclave are fenced by the name lock. A write to Kubernetes starts only while the process leads.
 //! - A process that the API server does not answer leaves both queues, and only renews the exports.
 //! - Services share no task and no lease, so the failure of one affects no other.
-//! - The work for a change does not grow with the number of instances.
+//! - The work for a change does not grow with the number of instances. Only tags are read again and again.
 //! - The end of a term removes nothing, and a term that finds both sides equal writes nothing.
 
 mod candidate;

@@ -44,6 +44,7 @@ pub(super) enum Reason {
     PermissionDenied,
     InstanceSkipped,
     LeftoverEndpoints,
+    LocalTrafficPolicy,
     ExportFailed,
     ImportFailed,
 }

@@ -28,10 +28,10 @@ use super::{
 use crate::control::api;
 
 /// Bounds the memory for objects that are not yet reduced to what the sync needs.
-const PAGE_SIZE: u32 = 100;
+pub(super) const PAGE_SIZE: u32 = 100;
 /// kube replaces a watch that is quiet for 5 s longer than this. That reveals a silent API server even behind a load
 /// balancer, which answers TCP's keepalives itself.
-const WATCH_TIMEOUT_S: u32 = 10;
+pub(super) const WATCH_TIMEOUT_S: u32 = 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ObjectName {

@@ -7,12 +7,18 @@ use std::{
 };
 
 use k8s_openapi::{
-    api::discovery::v1::{self as discovery, EndpointConditions, EndpointPort, EndpointSlice},
+    api::{
+        core::v1::ObjectReference,
+        discovery::v1::{self as discovery, EndpointConditions, EndpointPort, EndpointSlice},
+    },
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
 use kube::ResourceExt;
 
-use super::intent::{Import, Port};
+use super::{
+    intent::{Import, Port},
+    scope::ObjectName,
+};
 
 pub(super) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 pub(super) const MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
@@ -36,6 +42,37 @@ pub(super) struct Slice {
     pub(super) is_ipv6: bool,
     pub(super) ports: Vec<(Port, u16)>,
     pub(super) endpoints: Vec<Endpoint>,
+    /// Empty unless this installation wrote the slice.
+    pub(super) pods: PodsByIp,
+}
+
+pub(super) type PodsByIp = BTreeMap<IpAddr, Arc<Pod>>;
+
+/// What an endpoint says of its Pod, which is in the slice's namespace.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Pod {
+    pub(super) name: String,
+    pub(super) uid: String,
+    pub(super) node: String,
+}
+
+impl Pod {
+    fn of(endpoint: &discovery::Endpoint) -> Option<(IpAddr, Arc<Self>)> {
+        let ObjectReference { name, uid, .. } = endpoint.target_ref.clone()?;
+        let node = endpoint.node_name.clone().unwrap_or_default();
+        let pod = Self { name: name.unwrap_or_default(), uid: uid.unwrap_or_default(), node };
+        Some((endpoint.addresses.first()?.parse().ok()?, Arc::new(pod)))
+    }
+
+    fn reference(&self, namespace: &str) -> ObjectReference {
+        ObjectReference {
+            kind: Some("Pod".to_owned()),
+            namespace: Some(namespace.to_owned()),
+            name: Some(self.name.clone()),
+            uid: Some(self.uid.clone()),
+            ..Default::default()
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -75,6 +112,7 @@ impl Slice {
             is_ipv6: slice.address_type == "IPv6",
             ports: ports.collect(),
             endpoints: slice.endpoints.iter().filter_map(Endpoint::new).collect(),
+            pods: slice.endpoints.iter().filter(|_| origin == Origin::ThisInstallation).filter_map(Pod::of).collect(),
         }
     }
 
@@ -126,12 +164,14 @@ pub(super) fn catch_up(seen: &mut Slices, current: &Slices) -> (Vec<Arc<Slice>>,
 
 /// Builds a slice without a name. `ips` must be of one family.
 pub(super) fn build(
-    service: &str,
+    service: &ObjectName,
     installation: &str,
     import: &Import,
     port: u16,
     ips: &BTreeSet<IpAddr>,
+    pods: &PodsByIp,
 ) -> EndpointSlice {
+    let (namespace, service) = (service.namespace.as_str(), service.name.as_str());
     let labels = [(SERVICE_LABEL, service), (MANAGER_LABEL, MANAGER), (INSTALLATION_LABEL, installation)];
     let owner = OwnerReference {
         api_version: "v1".to_owned(),
@@ -145,10 +185,18 @@ pub(super) fn build(
     let endpoints = ips.iter().map(|ip| discovery::Endpoint {
         addresses: vec![ip.to_string()],
         conditions: Some(EndpointConditions { ready: Some(true), serving: Some(true), terminating: Some(false) }),
+        // The API server would refuse the slice for an empty name.
+        node_name: pods.get(ip).map(|pod| pod.node.clone()).filter(|node| !node.is_empty()),
+        target_ref: pods.get(ip).map(|pod| pod.reference(namespace)),
         ..Default::default()
     });
+    let ports = import.ports(port).into_iter().map(|(Port { name, protocol, app_protocol }, number)| EndpointPort {
+        name: Some(name),
+        protocol,
+        app_protocol,
+        port: Some(number.into()),
+    });
 
-    let Port { name, protocol, app_protocol } = import.port.clone();
     EndpointSlice {
         metadata: ObjectMeta {
             generate_name: Some(format!("{service}-conclave-")),
@@ -158,6 +206,6 @@ pub(super) fn build(
         },
         address_type: if ips.first().is_some_and(IpAddr::is_ipv6) { "IPv6" } else { "IPv4" }.to_owned(),
         endpoints: endpoints.collect(),
-        ports: Some(vec![EndpointPort { name: Some(name), protocol, app_protocol, port: Some(port.into()) }]),
+        ports: Some(ports.collect()),
     }
 }

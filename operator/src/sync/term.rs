@@ -14,6 +14,7 @@ use super::{
     candidate::Candidate,
     export::{self, Leases},
     flags::Settings,
+    import::PodWatches,
     scope::{self, View},
 };
 
@@ -22,7 +23,7 @@ const SLICE_REQUESTS: usize = 32;
 const EVENT_REQUESTS: usize = 4;
 /// The limit on concurrent listings of Conclave's keys, which bounds their memory.
 const LISTINGS: usize = 16;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const METRIC_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Term {
@@ -38,6 +39,7 @@ pub(super) struct Term {
     /// Since when this process has been in contact with Conclave without a break.
     pub(super) connected_since: Instant,
     pub(super) leases: Leases,
+    pub(super) pods: PodWatches,
     pub(super) slice_requests: Semaphore,
     pub(super) event_requests: Semaphore,
     pub(super) listings: Semaphore,
@@ -60,6 +62,7 @@ impl Term {
             name_lock,
             connected_since,
             leases: Leases::default(),
+            pods: PodWatches::default(),
             slice_requests: Semaphore::new(SLICE_REQUESTS),
             event_requests: Semaphore::new(EVENT_REQUESTS),
             listings: Semaphore::new(LISTINGS),

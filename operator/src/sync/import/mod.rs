@@ -1,7 +1,10 @@
 //! Keeps the slices of one Service equal to the instances of a service in Conclave.
 
 mod instances;
+mod local_policy;
 mod plan;
+mod pods;
+mod tag;
 mod writer;
 
 use std::{collections::VecDeque, net::SocketAddr, sync::Arc, time::Duration};
@@ -12,7 +15,10 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use self::{instances::Instances, plan::Plan, writer::Writer};
+pub(super) use self::pods::PodWatches;
+use self::{
+    instances::Instances, local_policy::LocalPolicy, plan::Plan, pods::PodWatch, tag::TagReader, writer::Writer,
+};
 use super::{
     feed::Feed,
     intent::Import,
@@ -33,11 +39,13 @@ const DEPARTURE_GRACE: Duration = Duration::from_secs(2);
 pub(super) async fn run(term: Arc<Term>, service: ObjectName, view: watch::Receiver<View>) {
     let _counted = Counted::new(&term.metrics.imports);
     let problems = Problems::default();
+    let pods = term.pods.share(&term.kubernetes, &service.namespace).await;
     let mut importer = Importer {
         term: &term,
         service: &service,
         view: view.clone(),
         problems: &problems,
+        pods: &pods,
         hold_until: term.connected_since + REGISTRATION_GRACE,
     };
     tokio::select! {
@@ -51,6 +59,7 @@ struct Importer<'t> {
     service: &'t ObjectName,
     view: watch::Receiver<View>,
     problems: &'t Problems,
+    pods: &'t PodWatch,
     /// Until then, an endpoint stays if its instance is missing from a listing.
     hold_until: Instant,
 }
@@ -106,9 +115,10 @@ impl Importer<'_> {
     /// Keeps the slices current, until the Service asks for something else or its instances cannot be read.
     async fn follow(&mut self, import: &Import) -> Result<(), Error> {
         let prefix = format!("{}/", import.name);
+        let mut pod_changes = self.pods.subscribe().await;
         let (listing, mut feed) = Feed::open(self.term, &prefix).await?;
 
-        let mut plan = Plan::default();
+        let mut plan = Plan::new(self.pods.pods.clone());
         let mut writer = Writer::new(self.term, self.service);
         writer.adopt(&self.view.borrow().slices, import, &mut plan);
         let mut hold_until = Some(self.hold_until).filter(|until| *until > Instant::now());
@@ -121,9 +131,12 @@ impl Importer<'_> {
         }
 
         let mut native = NativeAddresses::default();
+        let mut tag = TagReader::default();
+        let mut local_policy = LocalPolicy::default();
         let mut backoff = Backoff::default();
         let mut has_new_view = true;
         loop {
+            Box::pin(tag.read_if_due(self.term, import, &mut plan)).await?;
             if std::mem::take(&mut has_new_view) || self.view.has_changed().unwrap_or(false) {
                 let view = self.view.borrow_and_update();
                 if view.valid_import.as_ref() != Some(import) {
@@ -140,16 +153,21 @@ impl Importer<'_> {
             let failure = Box::pin(writer.write_all(import, &mut plan)).await.err();
             let problem = failure.as_ref().filter(|error| !writer::is_stale(error)).map(Problem::of_slice);
             let skipped = instances.describe_skipped().map(|note| Problem::new(Reason::InstanceSkipped, note));
-            self.report(problem.into_iter().chain(skipped));
+            let unreachable = local_policy.check(self.view.borrow().intents.local_policy, &plan);
+            self.report(problem.into_iter().chain(skipped).chain(unreachable));
 
-            let timer = hold_until.into_iter().chain(native.next_departure()).min();
+            let timers = [hold_until, native.next_departure(), tag.next_read, local_policy.next_check];
+            let timer = timers.into_iter().flatten().min();
             tokio::select! {
                 changes = feed.next() => {
                     let events = changes?.into_iter().flat_map(|changes| changes.events);
                     for kv in events.filter_map(|event| event.kv) {
                         instances.set(&kv.key[prefix.len()..], &kv.value, &mut plan)?;
                     }
+                    // A held endpoint must not disappear between its instance's return and the next read of the tags.
+                    tag.next_read.take_if(|_| hold_until.is_some());
                 }
+                change = pod_changes.next(|ip| plan.has_endpoint(ip)) => plan.review_pods(change),
                 Ok(()) = self.view.changed() => has_new_view = true,
                 () = sleep_until(timer.unwrap_or_else(Instant::now)), if timer.is_some() => {}
                 () = backoff.wait(), if failure.is_some() => {}

@@ -5,9 +5,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
+    sync::Arc,
 };
 
-use crate::sync::tally::Tally;
+use tokio::sync::watch;
+
+use super::pods::{Change, Pods};
+use crate::sync::{slice::PodsByIp, tally::Tally};
 
 /// Kubernetes' own default.
 const MAX_ENDPOINTS: usize = 100;
@@ -30,6 +34,7 @@ impl Group {
 pub(super) struct Written {
     pub(super) group: Group,
     pub(super) ips: BTreeSet<IpAddr>,
+    pub(super) pods: PodsByIp,
     /// Whether it needs a write even with the right addresses, as after the Service's port was renamed.
     pub(super) is_outdated: bool,
 }
@@ -46,11 +51,15 @@ pub(super) struct Write {
     pub(super) name: Option<String>,
     pub(super) group: Group,
     pub(super) ips: BTreeSet<IpAddr>,
+    pub(super) pods: PodsByIp,
 }
 
 #[derive(Default)]
 pub(super) struct Plan {
     instances: Tally<SocketAddr>,
+    /// The addresses with the import's tag, if it has one.
+    selected: Option<BTreeSet<SocketAddr>>,
+    pods: Option<watch::Receiver<Pods>>,
     /// The addresses that the Service reaches without the sync.
     native: Tally<SocketAddr>,
     /// Endpoints that stay for now, although their instances are missing.
@@ -65,6 +74,10 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    pub(super) fn new(pods: watch::Receiver<Pods>) -> Self {
+        Self { pods: Some(pods), ..Self::default() }
+    }
+
     pub(super) fn add_instance(&mut self, address: SocketAddr) {
         self.instances.add(address);
         self.release(address);
@@ -73,6 +86,52 @@ impl Plan {
     pub(super) fn remove_instance(&mut self, address: SocketAddr) {
         self.instances.remove(&address);
         self.review(address);
+    }
+
+    /// Limits the endpoints to those with a tag. `listed` says whether each address in the registry has it.
+    pub(super) fn select(&mut self, listed: &BTreeMap<SocketAddr, bool>) {
+        let former = self.selected.take();
+        // Only the feed can tell an instance that has left from one that a restore has lost, so an unlisted one stays.
+        let unlisted =
+            former.iter().flatten().filter(|address| !listed.contains_key(address) && self.instances.contains(address));
+        let tagged = listed.iter().filter(|(_, has_tag)| **has_tag).map(|(address, _)| address);
+        let selected: BTreeSet<_> = tagged.chain(unlisted).copied().collect();
+
+        let changed: Vec<_> = match &former {
+            Some(former) => former.symmetric_difference(&selected).copied().collect(),
+            None => {
+                let missing = self.missing.iter().map(|(group, ip)| SocketAddr::new(*ip, group.port));
+                missing.chain(self.homes.keys().copied()).collect()
+            }
+        };
+        self.selected = Some(selected);
+        changed.into_iter().for_each(|address| self.review(address));
+    }
+
+    /// Returns the slices that have an IP address, at any port.
+    fn homes_of(&self, ip: IpAddr) -> impl Iterator<Item = &String> {
+        self.homes.range(SocketAddr::new(ip, 0)..=SocketAddr::new(ip, u16::MAX)).flat_map(|(_, homes)| homes)
+    }
+
+    pub(super) fn has_endpoint(&self, ip: IpAddr) -> bool {
+        self.homes_of(ip).next().is_some()
+    }
+
+    pub(super) fn review_pods(&mut self, change: Change) {
+        let names: Vec<_> = match change {
+            Change::One(ip) => self.homes_of(ip).cloned().collect(),
+            Change::All => self.slices.keys().cloned().collect(),
+        };
+        self.suspect.extend(names);
+    }
+
+    pub(super) fn are_pods_forbidden(&self) -> bool {
+        self.pods.as_ref().is_some_and(|pods| matches!(*pods.borrow(), Pods::Forbidden))
+    }
+
+    pub(super) fn first_without_pod(&self) -> Option<IpAddr> {
+        let slice = self.slices.values().find(|slice| slice.pods.len() < slice.ips.len())?;
+        slice.ips.iter().find(|ip| !slice.pods.contains_key(ip)).copied()
     }
 
     pub(super) fn add_native(&mut self, address: SocketAddr) {
@@ -123,7 +182,9 @@ impl Plan {
     }
 
     fn is_wanted(&self, address: SocketAddr) -> bool {
-        (self.instances.contains(&address) || self.held.contains(&address)) && !self.native.contains(&address)
+        let is_selected = self.selected.as_ref().is_none_or(|selected| selected.contains(&address));
+        ((self.instances.contains(&address) && is_selected) || self.held.contains(&address))
+            && !self.native.contains(&address)
     }
 
     fn review(&mut self, address: SocketAddr) {
@@ -145,6 +206,19 @@ impl Plan {
         addresses.filter(|address| self.is_wanted(*address) && is_home(address)).map(|address| address.ip()).collect()
     }
 
+    /// Returns the write that gives a slice these addresses, and their Pods.
+    fn write(&self, name: Option<&String>, group: Group, ips: BTreeSet<IpAddr>) -> Write {
+        let known = self.pods.as_ref().map(watch::Receiver::borrow);
+        let pod_at = |ip: IpAddr| match known.as_deref()? {
+            Pods::Listed(index) => index.sole_holder(ip),
+            // A new term must not take the nodes away from endpoints while it waits for the list.
+            Pods::Unlisted => self.slices.get(name?)?.pods.get(&ip),
+            Pods::Forbidden => None,
+        };
+        let pods = ips.iter().filter_map(|ip| Some((*ip, Arc::clone(pod_at(*ip)?)))).collect();
+        Write { name: name.cloned(), group, ips, pods }
+    }
+
     /// Returns a write that adds endpoints. It prefers a slice that loses others, so that a replacement is one write.
     pub(super) fn next_addition(&self) -> Option<Write> {
         let (group, _) = *self.missing.first()?;
@@ -161,7 +235,7 @@ impl Plan {
         let mut ips = name.map(|name| self.kept(name)).unwrap_or_default();
         let free_places = MAX_ENDPOINTS - ips.len();
         ips.extend(self.missing.iter().take_while(|(other, _)| *other == group).take(free_places).map(|(_, ip)| *ip));
-        Some(Write { name: name.cloned(), group, ips })
+        Some(self.write(name, group, ips))
     }
 
     /// Returns a write that removes endpoints or updates an outdated slice.
@@ -169,9 +243,9 @@ impl Plan {
         loop {
             let name = self.suspect.first()?;
             let slice = self.slices.get(name)?;
-            let ips = self.kept(name);
-            if ips.is_empty() || ips != slice.ips || slice.is_outdated {
-                return Some(Write { name: Some(name.clone()), group: slice.group, ips });
+            let write = self.write(Some(name), slice.group, self.kept(name));
+            if write.ips.is_empty() || write.ips != slice.ips || write.pods != slice.pods || slice.is_outdated {
+                return Some(write);
             }
             self.suspect.pop_first();
         }
@@ -190,16 +264,16 @@ mod tests {
 
     fn slice(numbers: &[u32]) -> Option<Written> {
         let ips = numbers.iter().map(|number| address(*number).ip()).collect();
-        Some(Written { group: Group::of(address(0)), ips, is_outdated: false })
+        Some(Written { group: Group::of(address(0)), ips, pods: PodsByIp::new(), is_outdated: false })
     }
 
     /// Applies all writes, and returns the number of endpoints in each.
     fn settle(plan: &mut Plan) -> Vec<usize> {
         let mut sizes = Vec::new();
-        while let Some(Write { name, group, ips }) = plan.next_addition().or_else(|| plan.next_removal()) {
+        while let Some(Write { name, group, ips, pods }) = plan.next_addition().or_else(|| plan.next_removal()) {
             sizes.push(ips.len());
             let name = name.unwrap_or_else(|| format!("{group:?} {:?}", ips.first()));
-            plan.set_slice(&name, (!ips.is_empty()).then_some(Written { group, ips, is_outdated: false }));
+            plan.set_slice(&name, (!ips.is_empty()).then_some(Written { group, ips, pods, is_outdated: false }));
         }
         sizes
     }
@@ -252,6 +326,22 @@ mod tests {
         assert_eq!(settle(&mut plan), [1]);
         plan.remove_native(address(1));
         assert_eq!(settle(&mut plan), [2]);
+    }
+
+    #[test]
+    fn a_tag_moves_in_one_write_and_an_empty_registry_removes_nothing() {
+        let mut plan = Plan::default();
+        plan.set_slice("a", slice(&[2]));
+        plan.hold_all();
+        [1, 2, 3].into_iter().for_each(|number| plan.add_instance(address(number)));
+        plan.select(&[(address(1), true), (address(2), false)].into());
+        assert_eq!(settle(&mut plan), [1]);
+        assert!(plan.has_endpoint(address(1).ip()));
+
+        plan.select(&BTreeMap::new());
+        assert!(settle(&mut plan).is_empty());
+        plan.remove_instance(address(1));
+        assert_eq!(settle(&mut plan), [0]);
     }
 
     #[test]

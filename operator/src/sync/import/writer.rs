@@ -20,7 +20,7 @@ use crate::sync::{
 
 pub(super) struct Writer<'t> {
     term: &'t Term,
-    service: &'t str,
+    service: &'t ObjectName,
     api: Api<EndpointSlice>,
     /// The resource version of each slice in the plan.
     versions: BTreeMap<String, String>,
@@ -36,7 +36,7 @@ pub(super) fn is_stale(error: &kube::Error) -> bool {
 impl<'t> Writer<'t> {
     pub(super) fn new(term: &'t Term, service: &'t ObjectName) -> Self {
         let api = Api::namespaced(term.kubernetes.clone(), &service.namespace);
-        Self { term, service: &service.name, api, versions: BTreeMap::new(), doubtful: BTreeSet::new() }
+        Self { term, service, api, versions: BTreeMap::new(), doubtful: BTreeSet::new() }
     }
 
     /// Starts from the watched slices.
@@ -58,16 +58,16 @@ impl<'t> Writer<'t> {
     }
 
     fn observe(&mut self, name: &str, slice: Option<&Slice>, import: &Import, plan: &mut Plan) {
-        let is_own = |slice: &&Slice| slice.origin == Origin::ThisInstallation && slice.service == self.service;
+        let is_own = |slice: &&Slice| slice.origin == Origin::ThisInstallation && slice.service == self.service.name;
         let Some(slice) = slice.filter(is_own) else { return self.forget(name, plan) };
 
-        let is_current = slice.owner.as_ref() == Some(&import.owner)
-            && matches!(&slice.ports[..], [(port, _)] if *port == import.port)
-            && slice.endpoints.iter().all(|endpoint| endpoint.is_ready);
         let group = Group { is_ipv6: slice.is_ipv6, port: slice.ports.first().map_or(0, |(_, number)| *number) };
+        let is_current = slice.owner.as_ref() == Some(&import.owner)
+            && slice.ports == import.ports(group.port)
+            && slice.endpoints.iter().all(|endpoint| endpoint.is_ready);
         let ips = slice.endpoints.iter().map(|endpoint| endpoint.ip).collect();
         self.versions.insert(name.to_owned(), slice.version.clone());
-        plan.set_slice(name, Some(Written { group, ips, is_outdated: !is_current }));
+        plan.set_slice(name, Some(Written { group, ips, pods: slice.pods.clone(), is_outdated: !is_current }));
     }
 
     fn forget(&mut self, name: &str, plan: &mut Plan) {
@@ -102,7 +102,7 @@ impl<'t> Writer<'t> {
     }
 
     async fn write(&mut self, write: Write, import: &Import, plan: &mut Plan) -> kube::Result<()> {
-        let Write { name, group, ips } = write;
+        let Write { name, group, ips, pods } = write;
         let version = name.as_ref().and_then(|name| self.versions.get(name)).cloned();
         // This remains if the write fails.
         self.doubtful.extend(name.clone());
@@ -114,7 +114,7 @@ impl<'t> Writer<'t> {
             return Ok(());
         }
 
-        let mut slice = slice::build(self.service, &self.term.settings.installation, import, group.port, &ips);
+        let mut slice = slice::build(self.service, &self.term.settings.installation, import, group.port, &ips, &pods);
         slice.metadata.name = name.clone();
         slice.metadata.resource_version = version;
         let params = PostParams::default();
@@ -129,7 +129,7 @@ impl<'t> Writer<'t> {
 
         // The plan gets what was sent. Otherwise, a webhook that alters slices would cause endless writes.
         let name = stored.name_any();
-        plan.set_slice(&name, Some(Written { group, ips, is_outdated: false }));
+        plan.set_slice(&name, Some(Written { group, ips, pods, is_outdated: false }));
         self.doubtful.remove(&name);
         self.versions.insert(name, stored.resource_version().unwrap_or_default());
         Ok(())
