@@ -2,6 +2,7 @@
 # Whether the charts are what they say: strict lint, values that must be refused, manifests that Kubernetes knows, alerts that speak
 # when they should, and READMEs that list the values of today (`scripts/charts.sh --write` only writes them anew).
 # `scripts/charts.sh --bench OPTIONS` instead measures the sync, on a release build.
+# `scripts/charts.sh --patroni` instead tests that Services follow a real Patroni, which it downloads.
 # `scripts/charts.sh --newest` instead runs tests/charts on the newest Kubernetes that the manual names, whose first build
 # takes ten minutes. Without it, they run on the oldest.
 set -euo pipefail
@@ -29,6 +30,16 @@ if [ "${1:-}" = --bench ]; then
   HELM=$(scripts/setup.sh helm)
   export CONCLAVE_BIN KUBERNETES_BIN HELM
   exec "$cache/bin/python" -B tests/charts/bench_sync.py "${@:2}"
+fi
+
+if [ "${1:-}" = --patroni ]; then
+  CONCLAVE_BIN=$(realpath "${CONCLAVE_BIN:-$(scripts/build.sh conclave conclavectl conclave-operator)}")
+  KUBERNETES_BIN=${KUBERNETES_BIN:-$(scripts/kubernetes.sh lab)}
+  HELM=$(scripts/setup.sh helm)
+  PATRONI=$(scripts/applications.sh patroni)
+  export CONCLAVE_BIN KUBERNETES_BIN HELM PATRONI
+  exec unshare --map-root-user --net sh -ec 'ip link set lo up; ip address add 10.9.0.1/24 dev lo; exec "$@"' sh \
+    "$cache/bin/python" -B -m unittest discover tests/charts --pattern long_patroni.py
 fi
 
 if [ "${1:-}" = --newest ]; then

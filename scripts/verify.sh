@@ -179,12 +179,13 @@ prove_ageing() {
   scripts/proof.sh ageing
 }
 
-# Tests marked `#[ignore = "long: …"]`.
+# Tests marked `#[ignore = "long: …"]`, and the sync's test with Patroni.
 prove_long_tests() {
   scripts/test.sh --lib --bins --test '*' -- --ignored --skip model_checker::
   # The operator's model checker visits millions of states, which takes hours without optimization.
   cargo test --locked --workspace --config profile.dev.package.conclave-operator.opt-level=2 --test operator \
     -- --ignored model_checker::
+  scripts/charts.sh --patroni
 }
 
 # What threads hand over to each other, in thousands of orders in which they may run.
