@@ -26,6 +26,7 @@ use super::{
     metrics::Counted,
     problem::{Problem, Problems, Reason, is_denied},
     scope::{ObjectName, View},
+    slice::{Origin, Slice, Slices},
     term::Term,
 };
 
@@ -60,6 +61,19 @@ fn choose_goal(view: &View, exported: Option<&str>) -> Option<Goal> {
         }
         _ => exported.map(|name| Goal::Withdraw(name.to_owned())),
     }
+}
+
+/// A dual-stack Service lists each Pod once for each family. Leaves out the second family, unless only that one has Pods.
+fn slices_of_one_family(view: &View) -> Slices {
+    let mut slices = view.slices.clone();
+    let [first, _] = &view.intents.facts.families[..] else { return slices };
+
+    let lists_pods = |slice: &Slice| view.intents.has_selector && slice.origin == Origin::Native;
+    let is_first = |slice: &Slice| slice.is_ipv6 == (first == "IPv6");
+    if slices.values().any(|slice| lists_pods(slice) && is_first(slice) && !slice.endpoints.is_empty()) {
+        slices.retain(|_, slice| is_first(slice) || !lists_pods(slice));
+    }
+    slices
 }
 
 struct Exporter<'t> {
@@ -123,7 +137,7 @@ impl Exporter<'_> {
             None => Records::open(self.term, self.service, goal.clone()).await?,
         };
         let records = self.records.insert(records);
-        records.set_slices(&self.view.borrow().slices);
+        records.set_slices(&slices_of_one_family(&self.view.borrow()));
 
         let step = records.write(&mut self.lease).await?;
         if step == Step::Done {
@@ -149,5 +163,39 @@ impl Exporter<'_> {
             () = backoff.wait(), if has_failed => {}
             else => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::sync::intent::Intents;
+
+    /// Returns the families of the exported slices.
+    fn exported(spec: &Value, addresses: &[(&str, &str)]) -> serde_json::Result<Vec<String>> {
+        let mut view = View {
+            intents: Intents::of(&serde_json::from_value(json!({"metadata": {}, "spec": spec}))?),
+            ..View::default()
+        };
+        for (family, address) in addresses {
+            let slice = json!({"metadata": {}, "addressType": family, "endpoints": [{"addresses": [address]}]});
+            view.slices.insert((*family).to_owned(), Arc::new(Slice::new(&serde_json::from_value(slice)?, "east")));
+        }
+        Ok(slices_of_one_family(&view).into_keys().collect())
+    }
+
+    #[test]
+    fn a_dual_stack_service_exports_each_pod_once() -> serde_json::Result<()> {
+        let both = [("IPv4", "10.0.0.1"), ("IPv6", "2001:db8::1")];
+        let spec = |families| json!({"selector": {"app": "web"}, "ipFamilies": families});
+        assert_eq!(exported(&spec(["IPv4", "IPv6"]), &both)?, ["IPv4"]);
+        assert_eq!(exported(&spec(["IPv6", "IPv4"]), &both)?, ["IPv6"]);
+        assert_eq!(exported(&spec(["IPv6", "IPv4"]), &both[..1])?, ["IPv4"]);
+
+        // Slices that somebody else writes may list different machines.
+        assert_eq!(exported(&json!({"ipFamilies": ["IPv4", "IPv6"]}), &both)?, ["IPv4", "IPv6"]);
+        Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! What a Service's manifest says that matters only for its reports.
+//! What a Service's manifest says that matters mainly for its reports.
 
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
@@ -23,8 +23,8 @@ const OPTIONS: [(&str, &[&str]); 5] = [
 pub(in crate::sync) struct Facts {
     /// The first annotation or label that is meant for the sync, but has no effect.
     pub(super) ignored: Option<Problem>,
-    /// `IPv4`, `IPv6` or both.
-    pub(super) families: Vec<String>,
+    /// `IPv4`, `IPv6` or both. Exports prefer the first.
+    pub(in crate::sync) families: Vec<String>,
 }
 
 impl Facts {
