@@ -9,7 +9,7 @@ use k8s_openapi::{
     jiff::Timestamp,
 };
 use kube::{Api, Client, api::PostParams};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// The lease expires if it is not renewed for this long.
 const LEASE_DURATION: Duration = Duration::from_secs(15);
@@ -45,16 +45,17 @@ impl Lease {
     pub async fn acquire(&mut self) {
         let mut logged_holder = None;
         loop {
-            match self.try_acquire_or_renew().await {
-                Ok(true) => return,
-                Ok(false) => {
+            match timeout(RENEW_DEADLINE, self.try_acquire_or_renew()).await {
+                Ok(Ok(true)) => return,
+                Ok(Ok(false)) => {
                     let holder = self.seen.as_ref().and_then(|(spec, _)| spec.holder_identity.clone());
                     if logged_holder != holder {
                         tracing::info!(holder, "another operator holds the lease; waiting");
                         logged_holder = holder;
                     }
                 }
-                Err(error) => tracing::warn!(%error, "cannot acquire the lease"),
+                Ok(Err(error)) => tracing::warn!(%error, "cannot acquire the lease"),
+                Err(_) => tracing::warn!("cannot acquire the lease: the API server did not respond in time"),
             }
             sleep(RETRY_PERIOD).await;
         }
