@@ -18,7 +18,7 @@ use super::{Metrics, export, flags::Settings, term::Term};
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bounds a listing of a lock's queue.
 const MAX_CANDIDATES: u32 = 1_000;
-/// How often a leader without the name lock looks at who has the name.
+/// How often a leader without the name lock checks the name's owner.
 const NAME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Candidate {

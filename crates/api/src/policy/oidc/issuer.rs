@@ -96,7 +96,9 @@ impl Key {
         use Method::{EdDsa, Es256, Es384, Es512, Ps256, Ps384, Ps512, Rs256, Rs384, Rs512};
 
         let text = |field: &str| jwk.get(field)?.as_str();
-        let bytes = |field: &str| BASE64.decode(text(field)?.trim_end_matches('=')).ok();
+        // The standard asks for the URL alphabet, but the other one is unambiguous too.
+        let bytes =
+            |field: &str| BASE64.decode(text(field)?.trim_end_matches('=').replace('+', "-").replace('/', "_")).ok();
         let point = |width| ec_point(&bytes("x")?, &bytes("y")?, width);
         if !is_for_signatures(jwk) {
             return None;
@@ -111,7 +113,8 @@ impl Key {
             ("OKP", Some("Ed25519")) => (&[EdDsa], bytes("x").filter(|key| key.len() == 32)?),
             _ => return None,
         };
-        let method = methods.iter().find(|method| text("alg").is_none_or(|name| method.is_named(name)))?;
+        let method =
+            methods.iter().find(|method| text("alg").is_none_or(|name| name.is_empty() || method.is_named(name)))?;
         let verifier = Keys::verifying(*method, public.clone())?;
         Some(Self { id: text("kid").map(str::to_owned), public, verifier })
     }

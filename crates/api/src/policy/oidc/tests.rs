@@ -62,6 +62,16 @@ fn a_key_may_name_eddsa_by_its_curve() {
 }
 
 #[test]
+fn a_key_may_have_standard_base64_and_an_empty_method() {
+    let (mut key, token) = samples().remove(0);
+    let modulus = key["n"].as_str().unwrap().replace('-', "+").replace('_', "/");
+    assert!(modulus.contains(['+', '/']));
+    key["n"] = json!(modulus);
+    key["alg"] = json!("");
+    assert!(trusting(&[key]).unwrap().trust().verify(token.as_bytes(), 1_000.0).is_ok());
+}
+
+#[test]
 fn a_flood_of_refusals_hides_no_other_cause() {
     let log = RefusalLog::default();
     let start = Instant::now();
