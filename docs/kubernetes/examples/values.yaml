@@ -2,11 +2,11 @@
 auth: Enabled
 # A Pod with a token has no certificate.
 tls: {clientCertificates: Optional}
-# Each prefix ends with the namespace of the Pods that write it.
+# Each prefix includes the namespace of the Pods that write it.
 users:
   scheduler: [{access: ReadWrite, prefix: scheduler-shop/}]
   web: [{access: ReadWrite, prefix: web-web/}, {access: ReadWrite, prefix: web-leader-web/}]
-  sync: [{access: Read, prefix: web-web/}, {access: ReadWrite, prefix: conclave-sync/main-web/}]
+  sync: [{access: Read, prefix: web-web/}, {access: ReadWrite, prefix: conclave-sync/web-conclave-sync/}]
   dns: [{access: Read, prefix: web-web/}]
 serviceAccounts:
   web: [{namespace: web, name: web}]

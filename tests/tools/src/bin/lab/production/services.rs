@@ -22,7 +22,8 @@ use crate::{
     test_cluster::BOUND,
 };
 
-const SYNC_LOCK: &str = "conclave-sync/main-web/lock";
+/// Every Pod of the sync has a key under this.
+const SYNC_QUEUE: &str = "conclave-sync/web-conclave-sync/leaders";
 
 // Each bounds an outage, beyond the program's own start.
 const HANDOVER: Duration = Duration::from_secs(2);
@@ -159,16 +160,16 @@ pub(super) async fn gather_leaders(shop: &Release, web: &Release) -> Result<Stri
     let other_nodes = format!("--selector=kubernetes.io/hostname!={node}");
 
     web.kubectl("scale deployment/conclave-sync --replicas=0")?;
-    await_candidates(shop, SYNC_LOCK, 0).await?;
+    await_candidates(shop, SYNC_QUEUE, 0).await?;
     web.kubectl(&format!("cordon {other_nodes}"))?;
     web.kubectl("scale deployment/conclave-sync --replicas=1")?;
-    await_candidates(shop, SYNC_LOCK, 1).await?;
+    await_candidates(shop, SYNC_QUEUE, 1).await?;
     web.kubectl(&format!("uncordon {other_nodes}"))?;
 
     web.kubectl(&format!("cordon {node}"))?;
     web.kubectl("scale deployment/conclave-sync --replicas=2")?;
     web.kubectl(&format!("delete pods --selector=app=web --field-selector=spec.nodeName={node},metadata.name!={pod}"))?;
-    await_candidates(shop, SYNC_LOCK, 2).await?;
+    await_candidates(shop, SYNC_QUEUE, 2).await?;
     await_candidates(shop, WEB_LOCK, 2).await?;
     web.kubectl(&format!("uncordon {node}"))?;
     Ok(node)
