@@ -34,7 +34,7 @@ fi
 
 if [ "${1:-}" = --patroni ]; then
   CONCLAVE_BIN=$(realpath "${CONCLAVE_BIN:-$(scripts/build.sh conclave conclavectl conclave-operator)}")
-  KUBERNETES_BIN=${KUBERNETES_BIN:-$(scripts/kubernetes.sh lab)}
+  KUBERNETES_BIN=$(scripts/kubernetes.sh oldest)
   HELM=$(scripts/setup.sh helm)
   PATRONI=$(scripts/applications.sh patroni)
   export CONCLAVE_BIN KUBERNETES_BIN HELM PATRONI

@@ -1,4 +1,4 @@
-"""What an import says about Pods, and how it selects a tag and fills further ports."""
+"""How an import names Pods, selects a tag and fills further ports."""
 
 import base64
 import json
@@ -21,7 +21,7 @@ class Imports(Synced):
         self.add_user("east", imports=("web",))
 
     def run_pod(self, name: str, node: str, *addresses: str, namespace: str = "") -> Manifest:
-        """Returns what an endpoint should say about the Pod."""
+        """Returns the fields with which an endpoint should name the Pod."""
         namespace = namespace or self.kubernetes.namespace
         pods = f"/api/v1/namespaces/{namespace}/pods"
         spec = {"nodeName": node, "containers": [{"name": "main", "image": "example"}]}
@@ -74,7 +74,7 @@ class Imports(Synced):
         self.until_pods_are({FIRST: first, MACHINE: {}})
         self.until_warned("web", "LocalTrafficPolicy", f"the endpoint {MACHINE} has no node")
 
-        # This is the Role of a user who sets `rbac.create=false`, and has not added the rule for Pods.
+        # With `rbac.create=false`, the Role may lack the rule for Pods.
         sync.stop()
         namespace = self.kubernetes.namespace
         role = f"/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}/roles/east-conclave-sync.{namespace}"
@@ -139,7 +139,9 @@ class Imports(Synced):
         until_ports_are(http, ("metrics", "TCP", 9090), ("dns", "UDP", 53))
         self.kubernetes.annotate("web", PORTS, "metrics,admin")
         self.until_warned("web", "InvalidAnnotation", "needs a number as the targetPort of 81")
-        until_ports_are(http, ("metrics", "TCP", 9090), ("dns", "UDP", 53))
+        ports[2] = {"name": "domain", "port": 53, "protocol": "UDP"}
+        self.kubernetes.call("PATCH", "services/web", {"spec": {"ports": ports}})
+        until_ports_are(http, ("metrics", "TCP", 9090), ("domain", "UDP", 53))
 
         # The only port that is not listed needs no annotation of its own.
         metadata = {"annotations": {PORTS: "metrics", "conclave.dev/port": None}}

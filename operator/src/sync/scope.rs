@@ -58,6 +58,9 @@ impl View {
         let mut export = self.valid_export.take().filter(|_| is_same_service);
         if let Some(import) = &mut import {
             intents.follow_rename(&self.intents, &mut import.port.name);
+            for (port, _) in &mut import.further_ports {
+                intents.follow_rename(&self.intents, &mut port.name);
+            }
         }
         if let Some(export) = &mut export {
             intents.follow_rename(&self.intents, &mut export.port_name);

@@ -48,7 +48,7 @@ pub(super) struct Slice {
 
 pub(super) type PodsByIp = BTreeMap<IpAddr, Arc<Pod>>;
 
-/// What an endpoint says of its Pod, which is in the slice's namespace.
+/// The Pod of an endpoint. It is in the slice's namespace.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Pod {
     pub(super) name: String,

@@ -54,7 +54,7 @@ struct Status {
     ips: Vec<PodIP>,
 }
 
-/// What is known of a namespace's Pods. After an error, it stays as it was.
+/// A namespace's running Pods. After an error, the last list stays in use.
 #[derive(Default)]
 pub(super) enum Pods {
     #[default]
