@@ -52,10 +52,16 @@ fn why_unusable(import: &Import, instances: &[ServiceInstance]) -> String {
     let takes_calls = |instance: &&ServiceInstance| {
         matches!(instance.health(), Health::Passing | Health::Warning) && instance.weight != Some(0)
     };
-    let serving: Vec<_> = instances.iter().filter(takes_calls).collect();
+    let mut serving: Vec<_> = instances.iter().filter(takes_calls).collect();
     let name = &import.name;
     if serving.is_empty() {
         return "each instance is unhealthy, starting, in maintenance or has the weight 0".to_owned();
+    }
+    if let Some(tag) = &import.tag {
+        serving.retain(|instance| has_tag(instance, tag));
+        if serving.is_empty() {
+            return format!("no healthy instance has the tag {tag:?}");
+        }
     }
 
     if serving.iter().any(|instance| instance.host.parse::<IpAddr>().is_ok_and(|ip| !ip.is_loopback())) {
@@ -66,6 +72,10 @@ fn why_unusable(import: &Import, instances: &[ServiceInstance]) -> String {
     } else {
         "the healthy instances have host names or loopback addresses, which an EndpointSlice cannot hold".to_owned()
     }
+}
+
+fn has_tag(instance: &ServiceInstance, tag: &str) -> bool {
+    instance.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))
 }
 
 /// Looks for the service that was meant by `name`, which has no instance.
@@ -80,7 +90,7 @@ async fn intended_name(registry: &Registry, name: &str) -> Result<Option<String>
     }
     if let Some((tag, rest)) = without_domain.split_once('.')
         && let Some(found) = find(rest)
-        && registry.instances(found).await?.iter().flat_map(|one| &one.tags).any(|one| one.eq_ignore_ascii_case(tag))
+        && registry.instances(found).await?.iter().any(|instance| has_tag(instance, tag))
     {
         return Ok(Some(format!("that is DNS's form for a tag; import {found:?} with conclave.dev/import-tag: {tag}")));
     }

@@ -22,7 +22,7 @@ use super::{
 };
 
 /// How long a state must last before it is reported. A handover or a change in several steps is shorter.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REPORT_DELAY: Duration = Duration::from_secs(30);
 /// How often the catalog is asked again about an import that stays empty.
 const EXPLANATION_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -96,7 +96,8 @@ impl Observer<'_> {
 
         // An import's time runs from when it became empty, before anything explains that.
         let reasons = found.iter().map(|problem| problem.reason).chain(empty_import.map(|_| Reason::NoEndpoints));
-        self.due = reasons.map(|reason| (reason, self.due.get(&reason).copied().unwrap_or(now + PATIENCE))).collect();
+        self.due =
+            reasons.map(|reason| (reason, self.due.get(&reason).copied().unwrap_or(now + REPORT_DELAY))).collect();
         found.retain(|problem| self.due.get(&problem.reason).is_some_and(|due| *due <= now));
         found.extend(view.intents.facts.ignored.clone());
         found
@@ -127,7 +128,7 @@ impl ObservedImport {
             return Some(Self { import, has_worked: true, explain_at: None, explanation: None });
         }
 
-        let first_explanation = Some(now + PATIENCE);
+        let first_explanation = Some(now + REPORT_DELAY);
         Some(match former {
             Some(former) if former.import == import => {
                 Self { explain_at: former.explain_at.or(first_explanation), ..former }
