@@ -2,6 +2,7 @@
 
 import { icon } from "./components/icon.js";
 import { emptyState, notice, permissionDenied, statusLabel, whenLoaded } from "./components/layout.js";
+import { otherMemberLinks } from "./components/member-links.js";
 import { showBytes, showText } from "./components/text.js";
 import { Code, call, hasCode, messageOf } from "./lib/api.js";
 import { ClusterContext, clusterStatus, useCluster } from "./lib/cluster.js";
@@ -114,12 +115,8 @@ function Sidebar({ current, cluster }) {
 /** @type {(cluster: Cluster, page: string, error: unknown) => Content} */
 function availabilityNotice({ overview, disconnected }, page, error) {
   if (disconnected) {
-    const others = overview.members
-      .filter(({ member }) => member.ID !== overview.header.member_id)
-      .flatMap(({ member }) => member.clientURLs?.[0] ?? []);
-    const advice =
-      hasCode(error, Code.unavailable) && others.length > 0 ? ` The other members are at ${others.join(", ")}.` : "";
-    return notice("bad", showText(`${messageOf(error)}. Retrying.${advice}`));
+    const links = hasCode(error, Code.unavailable) && otherMemberLinks(overview);
+    return notice("bad", html`${showText(`${messageOf(error)}. Retrying.`)}${links}`);
   }
   return (
     !overview.leader &&

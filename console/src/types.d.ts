@@ -22,6 +22,7 @@ interface Info {
   auth: boolean;
   read_only: boolean;
   has_leader: boolean;
+  serves_zookeeper: boolean;
   members: { id: Int64; connected: boolean }[];
 }
 

@@ -38,8 +38,13 @@ export function clusterStatus({ overview, disconnected }) {
   }
   const tolerance =
     up > quorum ? `The cluster tolerates ${plural(up - quorum, "failure")}.` : "A failure now would stop writes.";
-  const text = `Member ${memberName(overview, overview.leader)} is the leader, with ${responding}. ${tolerance}`;
-  if (overview.alarms) return { tone: "bad", title: "Alarm raised", text };
+  const leadership = `Member ${memberName(overview, overview.leader)} is the leader, with ${responding}.`;
+  if (overview.alarms) {
+    const isOutOfSpace = overview.alarms.some(({ alarm }) => alarm === "NOSPACE");
+    const effect = isOutOfSpace ? " Writes that add data have stopped until the alarm is disarmed." : "";
+    return { tone: "bad", title: "Alarm raised", text: leadership + effect };
+  }
+  const text = `${leadership} ${tolerance}`;
   const severity = overview.findings?.[0].severity;
   if (!severity) return { tone: "good", title: "Healthy", text };
   return { tone: "warning", title: severity === "ERROR" ? "Degraded" : "Needs attention", text };

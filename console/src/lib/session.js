@@ -8,15 +8,30 @@ import { useEffect, useLayoutEffect, useState } from "../vendor/hooks.js";
 const STORAGE_KEY = `conclave-session:${location.pathname}`;
 const IDLE_LOGOUT_MS = 30 * 60_000;
 const changes = new EventTarget();
+let isRenewing = false;
 
 /** @returns {Session | null} */
 export const getSession = () => JSON.parse(sessionStorage.getItem(STORAGE_KEY) ?? "null");
 
 /** @param {Session | null} session */
 export function setSession(session) {
+  if (session?.expired && isRenewing) return;
   if (session) sessionStorage.setItem(STORAGE_KEY, JSON.stringify(session));
   else sessionStorage.removeItem(STORAGE_KEY);
   changes.dispatchEvent(new Event("change"));
+}
+
+/**
+ * Runs `renew`, which invalidates the token and logs in again. Calls that fail meanwhile do not mark the login as expired.
+ * @param {() => Promise<void>} renew
+ */
+export async function renewSession(renew) {
+  isRenewing = true;
+  try {
+    await renew();
+  } finally {
+    isRenewing = false;
+  }
 }
 
 export function useSession() {

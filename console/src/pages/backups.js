@@ -1,6 +1,7 @@
-// The backups that this member has served. The server does not know where they are kept.
+// The backups that this member has streamed. It does not know whether a client stored them.
 
-import { Card, command, emptyState, pageHeader, statusLabel } from "../components/layout.js";
+import { Card, command, emptyState, notice, pageHeader, statusLabel } from "../components/layout.js";
+import { otherMemberLinks } from "../components/member-links.js";
 import { table } from "../components/table.js";
 import { showText } from "../components/text.js";
 import { memberName, useCluster } from "../lib/cluster.js";
@@ -16,7 +17,7 @@ const backupTable = (backups) =>
     { title: "Kind", kind: "wide", cell: (backup) => KINDS[backup.kind ?? "SNAPSHOT"] },
     {
       title: "Transfer",
-      cell: (backup) => (backup.completed ? statusLabel("good", "Sent") : statusLabel("warning", "Interrupted")),
+      cell: (backup) => (backup.completed ? statusLabel("neutral", "Streamed") : statusLabel("warning", "Interrupted")),
     },
     { title: "Revision", kind: "number", cell: (backup) => backup.revision },
     { title: "Size", kind: "number", cell: (backup) => size(backup.bytes) },
@@ -25,9 +26,15 @@ const backupTable = (backups) =>
 export function BackupsPage() {
   const { overview } = useCluster();
   const member = showText(memberName(overview, overview.header.member_id));
-  const none = emptyState("backups", "No backups since this member started", "Another member may have served them.");
+  const none = emptyState(
+    "backups",
+    "This member has streamed no backup since it started",
+    "Backups may have come from another member, or from this one before it restarted.",
+  );
+  const caveat = html`A member cannot tell whether a stream was stored. To see the stored backups, run <code>conclavectl backup list --from=backups</code> with your directory or bucket.`;
   return html`
-    ${pageHeader("Backups", html`The latest backups that member ${member} has sent since it started.`)}
+    ${pageHeader("Backups", html`The latest backups that member ${member} has streamed since it started.${otherMemberLinks(overview)}`)}
+    ${notice("accent", caveat)}
     <${Card}>${overview.backups ? backupTable(overview.backups) : none}<//>
     <div class="columns">
       <${Card} title="Back up">

@@ -1,6 +1,7 @@
 // One member's requests, their cost and its watchers, by key prefix and by client.
 
 import { badge, Card, emptyState, facts, meter, pageHeader, whenLoaded } from "../components/layout.js";
+import { otherMemberLinks } from "../components/member-links.js";
 import { table } from "../components/table.js";
 import { showBytes, showText } from "../components/text.js";
 import { fromBase64 } from "../lib/bytes.js";
@@ -28,7 +29,7 @@ export function LoadPage() {
   const query = useCall("Activity", {}, { poll: true });
   const member = showText(memberName(overview, overview.header.member_id));
   return html`
-    ${pageHeader("Load", html`The clients of member ${member}. Requests are counted only while this page is open.`)}
+    ${pageHeader("Load", html`The clients of member ${member}. Requests are counted only while this page is open.${otherMemberLinks(overview)}`)}
     ${whenLoaded(query, loadView)}`;
 }
 
@@ -36,9 +37,9 @@ export function LoadPage() {
 function loadView({ seconds = 0, prefixes, clients, total }) {
   const rate = (/** @type {Int64 | undefined} */ amount) => decimal(Number(amount ?? 0) / Math.max(1, seconds));
   const share = (/** @type {Load} */ load) => (load.work_seconds ?? 0) / (total.work_seconds || 1);
-  /** @type {(rows: Load[] | undefined, title: string, name: (load: Load) => Content) => Content} */
-  const loadTable = (rows, title, name) => {
-    if (!rows) return emptyState("load", "No requests yet", "Reads, writes and watchers appear here within seconds.");
+  /** @type {(rows: Load[] | undefined, title: string, name: (load: Load) => Content, none: Content) => Content} */
+  const loadTable = (rows, title, name, none) => {
+    if (!rows) return none;
     return table(rows, (load) => JSON.stringify([load.prefix, load.address, load.user, load.protocol]), [
       { title, cell: name },
       {
@@ -57,8 +58,10 @@ function loadView({ seconds = 0, prefixes, clients, total }) {
       },
     ]);
   };
+  const noKeys = emptyState("load", "No requests for keys", "Leases and logins are counted only by client.");
+  const noClients = emptyState("load", "No requests yet", "Reads, writes and watchers appear here within seconds.");
   return html`
     ${facts({ "Work/s": `${decimal((1000 * (total.work_seconds ?? 0)) / Math.max(1, seconds))} ms`, "Reads/s": rate(total.reads), "Writes/s": rate(total.writes), Watchers: count(total.watchers), "Lagging watchers": count(total.lagging_watchers), "Averaged over": duration(seconds * 1000) })}
-    <${Card} title="By prefix"><div class="even">${loadTable(prefixes, "Prefix", prefixName)}</div><//>
-    <${Card} title="By client"><div class="even">${loadTable(clients, "Client", clientName)}</div><//>`;
+    <${Card} title="By prefix"><div class="even">${loadTable(prefixes, "Prefix", prefixName, noKeys)}</div><//>
+    <${Card} title="By client"><div class="even">${loadTable(clients, "Client", clientName, noClients)}</div><//>`;
 }

@@ -22,7 +22,7 @@ export const ExpiredDialog = ({ info, user }) =>
   html`<${Dialog} title="Your login has expired" onClose=${() => setSession(null)}>${loginForm(info, user)}<//>`;
 
 /** @param {import("../components/form.js").Fields} fields */
-async function logIn({ name, password }) {
+export async function logIn({ name, password }) {
   const { token } = await call("Authenticate", { name, password }).catch((error) => {
     if (!messageOf(error).includes("no password user")) throw error;
     throw new Error("This user has no password. Enter a valid token that is bound to it, or choose another user.");

@@ -217,6 +217,7 @@ impl Call {
     async fn dispatch(api: &Rc<Api>, method: Method, message: Bytes, metadata: &mut Metadata) -> Result<Reply, Status> {
         let mut metadata = std::mem::take(metadata);
         api.authorize_method(method, &mut metadata).await?;
+        api.count_keyless_call(method, &metadata);
 
         match method {
             Method::Range => range::range(api, message, metadata).await,

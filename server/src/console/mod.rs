@@ -30,6 +30,7 @@ use crate::{
 /// The console's settings, shared by all runtimes.
 pub struct ConsoleSettings {
     read_only: bool,
+    serves_zookeeper: bool,
     access: Access,
     routes: Arc<Routes>,
 }
@@ -45,6 +46,7 @@ impl ConsoleSettings {
         };
         Some(Self {
             read_only,
+            serves_zookeeper: !config.zookeeper.listen.is_empty(),
             access: Access::new(config),
             routes: Arc::new(Routes::of(&[methods::READS, writes].concat())),
         })
@@ -134,6 +136,7 @@ impl Console {
             // Whether authentication is enabled.
             "auth": store.is_auth_enabled,
             "read_only": self.settings.read_only,
+            "serves_zookeeper": self.settings.serves_zookeeper,
             "has_leader": status.leader.is_some(),
             "members": members::all(&store.view).into_iter().map(member).collect::<Vec<_>>(),
         });

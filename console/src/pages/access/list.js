@@ -30,6 +30,15 @@ export function AccessPage() {
     <${AccessLists} />`;
 }
 
+/**
+ * Members accept any name, as etcd does, but spaces at its ends are nearly always a mistake.
+ * @param {string} name
+ */
+function checkedName(name) {
+  if (name !== name.trim()) throw new Error("A name cannot start or end with a space.");
+  return name;
+}
+
 function AccessLists() {
   const users = useCall("UserList", {});
   const roles = useCall("RoleList", {});
@@ -38,11 +47,12 @@ function AccessLists() {
   const onInput = (event) => setFilter(event.currentTarget.value);
   /** @param {Fields} fields */
   const addUser = ({ name, ...fields }) =>
-    call("UserAdd", { name, password: confirmedPassword(fields) }).then(() =>
+    call("UserAdd", { name: checkedName(name), password: confirmedPassword(fields) }).then(() =>
       navigate("user", { name: fromText(name) }),
     );
   /** @param {Fields} fields */
-  const addRole = ({ name }) => call("RoleAdd", { name }).then(() => navigate("role", { name: fromText(name) }));
+  const addRole = ({ name }) =>
+    call("RoleAdd", { name: checkedName(name) }).then(() => navigate("role", { name: fromText(name) }));
   const userButton = html`<${FormButton} action="Add user" onSubmit=${addUser}>${field("Name", "name")}${newPasswordFields()}<//>`;
   const roleButton = html`<${FormButton} action="Add role" onSubmit=${addRole}>${field("Name", "name")}<//>`;
   return html`

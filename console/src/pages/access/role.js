@@ -10,6 +10,7 @@ import { useCluster } from "../../lib/cluster.js";
 import { html } from "../../lib/html.js";
 import { useCall } from "../../lib/query.js";
 import { navigate } from "../../lib/router.js";
+import { useRef } from "../../vendor/hooks.js";
 import { accessBreadcrumbs } from "./shared.js";
 
 const ACCESS = { READ: "Read", WRITE: "Write", READWRITE: "Read and write" };
@@ -32,6 +33,12 @@ function chosenRange(scope, key) {
   return scope === "key" ? { key: toBase64(key) } : prefixRange(key);
 }
 
+/** @type {(role: Responses["RoleGet"] | undefined, range: KeyRange) => keyof typeof ACCESS | undefined} */
+function accessTo(role, range) {
+  const permission = role?.perm?.find(({ key, range_end }) => key === range.key && range_end === range.range_end);
+  return permission && (permission.permType ?? "READ");
+}
+
 /** @param {{params: Params}} props */
 export function RolePage({ params }) {
   const role = toText(params.name ?? "") ?? "";
@@ -45,14 +52,23 @@ export function RolePage({ params }) {
 function RolePermissions({ role }) {
   const query = useCall("RoleGet", { role });
   const editable = useCluster().overview.root && query.data;
+  const lastWarning = useRef("");
   /** @param {import("../../components/form.js").Fields} fields */
-  const grant = ({ key, scope, permType, replace }) => {
+  const grant = async ({ key, scope, permType, replace }) => {
     const range = chosenRange(scope, fromText(key));
     // A role has one permission per range, so granting "Read" could take away the right to write.
-    const existing = query.data?.perm?.find((other) => other.key === range.key && other.range_end === range.range_end);
-    const access = existing && (existing.permType ?? "READ");
-    if (access && access !== permType && !replace)
-      throw new Error(`The role already has "${ACCESS[access]}" for these keys. Select "Replace" to change that.`);
+    // Another administrator may have changed it since this page loaded, and "Replace" covers only what the user saw.
+    const access = accessTo(await call("RoleGet", { role }), range);
+    const warning = JSON.stringify([range, access]);
+    const wasSeen = access === accessTo(query.data, range) || warning === lastWarning.current;
+    if (access && access !== permType && !(replace && wasSeen)) {
+      lastWarning.current = warning;
+      query.reload();
+      const advice = replace
+        ? "It was changed meanwhile. Submit again to replace it."
+        : 'Select "Replace" to change that.';
+      throw new Error(`The role already has "${ACCESS[access]}" for these keys. ${advice}`);
+    }
     return call("RoleGrantPermission", { name: role, perm: { permType, ...range } }).then(query.reload);
   };
   /** @param {Permission} permission */

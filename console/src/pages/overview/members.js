@@ -1,6 +1,7 @@
 // The table of members. An unreachable member keeps its last known figures.
 
 import { badge, Card, meter, statusLabel } from "../../components/layout.js";
+import { memberLink, memberOrigin } from "../../components/member-links.js";
 import { table } from "../../components/table.js";
 import { showText } from "../../components/text.js";
 import { memberName, useCluster } from "../../lib/cluster.js";
@@ -20,10 +21,15 @@ export function MembersCard() {
     return html`<div class=${!row.details && "muted"}>${seen ? show(seen.details) : "–"}</div>`;
   };
   /** @param {MemberOverview} row */
+  const address = (row) => {
+    const origin = row.member.ID !== overview.header.member_id && memberOrigin(row);
+    return origin ? memberLink(origin, origin) : showText(row.member.clientURLs?.[0] ?? "Never started");
+  };
+  /** @param {MemberOverview} row */
   const identity = (row) => html`
     <strong>${showText(name(row))}</strong>
     ${row.member.ID === overview.header.member_id && html`<span class="muted small"> · serves this page</span>`}
-    <div class="muted small">${showText(row.member.clientURLs?.[0] ?? "Never started")}</div>`;
+    <div class="muted small">${address(row)}</div>`;
   /** @param {MemberOverview} row */
   const status = ({ member, error, details }) => {
     if (!error && !disconnected) return statusLabel("good", details ? "Up" : "Up, no details");

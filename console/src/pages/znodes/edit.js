@@ -10,7 +10,7 @@ import { useCluster } from "../../lib/cluster.js";
 import { html } from "../../lib/html.js";
 import { useCall } from "../../lib/query.js";
 import { link, navigate } from "../../lib/router.js";
-import { childPath, PERMISSIONS, parentPath, znodeBreadcrumbs } from "./shared.js";
+import { checkName, childPath, PERMISSIONS, parentPath, znodeBreadcrumbs } from "./shared.js";
 
 /**
  * @typedef {import("../../components/editor.js").Write} Write
@@ -76,8 +76,11 @@ export function NewZnodePage({ params: { path = "/" } }) {
     return emptyState("locks", "This console is read-only", "Create znodes with a ZooKeeper client.");
 
   /** @type {Write} */
-  const write = (value, _, fields) =>
-    editZnode("CREATE", childPath(path, fields.name), { data: toBase64(value) }, fields).then(() => undefined);
+  const write = async (value, _, fields) => {
+    checkName(fields.name);
+    await editZnode("CREATE", childPath(path, fields.name), { data: toBase64(value) }, fields);
+    return undefined;
+  };
   /** @param {Fields} entered */
   const inputs = ({ name }) => html`
     ${field("Name", "name", { defaultValue: name })}

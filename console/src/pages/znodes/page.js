@@ -34,8 +34,8 @@ export function ZnodesPage({ params }) {
 
   /** @param {Responses["Znodes"]} response */
   const changeButtons = (response) => {
-    const { node, total_nodes } = response;
-    if (!node || !total_nodes || info.read_only) return null;
+    const { node } = response;
+    if (!node || info.read_only) return null;
     return html`
       ${!node.num_children && !BUILT_IN.includes(path) && deleteZnodeButton(path, node)}
       ${!node.ephemeral_owner && html`<a class="button" href=${link("new-znode", { path })}>New child</a>`}
@@ -44,16 +44,17 @@ export function ZnodesPage({ params }) {
   const actions = html`<button onClick=${query.reload}>Refresh</button>${query.data && changeButtons(query.data)}`;
   return html`
     ${pageHeader("ZooKeeper", description, actions)}
-    ${whenLoaded(query, (response) => znodeView(response, path, params))}`;
+    ${whenLoaded(query, (response) => znodeView(response, path, params, info))}`;
 }
 
-/** @type {(response: Responses["Znodes"], path: Bytes, params: Params) => Content} */
-function znodeView({ node, data, acl, children, more, total_nodes, total_sessions }, path, params) {
-  if (!total_nodes) {
+/** @type {(response: Responses["Znodes"], path: Bytes, params: Params, info: Info) => Content} */
+function znodeView({ node, data, acl, children, more, total_nodes, total_sessions }, path, params, info) {
+  if (!total_nodes && path === "/") {
+    if (info.serves_zookeeper) return emptyState("znodes", "No znodes yet", "This member accepts ZooKeeper clients.");
     return emptyState(
       "znodes",
-      "No ZooKeeper client has connected",
-      "To accept ZooKeeper clients, start the members with:",
+      "No znodes yet",
+      "This member does not accept ZooKeeper clients. To change that, start it with:",
       command("--listen-zookeeper-urls=zk://127.0.0.1:2181"),
     );
   }

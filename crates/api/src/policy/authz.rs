@@ -190,6 +190,24 @@ impl Api {
         }
     }
 
+    /// Counts a call that names no key, such as a login, for the load report's table of clients.
+    pub(crate) fn count_keyless_call(&self, method: Method, metadata: &Metadata) {
+        let is_write = match method {
+            Method::LeaseGrant | Method::LeaseRevoke | Method::Authenticate => true,
+            Method::LeaseTimeToLive | Method::LeaseLeases => false,
+            _ => return,
+        };
+        if self.admission.is_reporting()
+            && !metadata.is_nested
+            && let Some(ticket) = &metadata.ticket
+        {
+            if let Ok(Some(caller)) = self.caller(&self.handle.read_view(), metadata) {
+                ticket.identify(&caller.user);
+            }
+            ticket.count_access(&self.admission, &[], is_write);
+        }
+    }
+
     /// Names the sender of a call for load reports. The user is empty without valid credentials.
     pub(crate) fn client(&self, metadata: &Metadata) -> Client {
         let Some(ticket) = &metadata.ticket else { return Client::default() };

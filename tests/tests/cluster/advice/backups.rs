@@ -53,6 +53,7 @@ async fn restore_advice_keeps_the_znodes_of_increments() -> Result<()> {
     schedule.stop(TIMEOUT)?;
 
     let name = word_after(&stored, "Backup")?;
+    shell.follow(&page, "backup list", name)?;
     shell.follow(&page, "backup restore", &format!("Restored {name} (0 keys, 0 leases, 6 znodes"))?;
     restores(&shell.fails(&late, "ends at")?, 6)?;
     restores(&shell.prints(&restore("--to-revision=1"), "created no revision")?, 6)?;
