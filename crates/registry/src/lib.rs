@@ -79,7 +79,7 @@ pub use model::{Absence, Check, CheckKind, ConsulFields, Health, Instance, Probe
 pub use monitor::thresholds::{Streak, Thresholds};
 pub use record::checked_record;
 pub use second_opinion::{Opinion, PeerClient, Question};
-pub use wire::{PROBE_TIMES_MS, TTL_MS, Write, check_service_name, truncated};
+pub use wire::{NODE_MAINTENANCE_CHECK, PROBE_TIMES_MS, TTL_MS, Write, check_service_name, truncated};
 pub use writer::{NODES_LEVEL, Transition, system_caller};
 
 /// How long a request waits for the catalog to load or to catch up.

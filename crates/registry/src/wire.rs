@@ -15,6 +15,8 @@ use crate::{
     probe::{Probe, ProbeOptions, Tls},
 };
 
+/// The ID under which a listed instance has the maintenance of its node among its checks.
+pub const NODE_MAINTENANCE_CHECK: &str = "node:_maintenance";
 const MAX_NAME_BYTES: usize = 320;
 const MAX_NEW_CHECK_ID_BYTES: usize = 2 * MAX_NAME_BYTES;
 const MAX_VALUE_BYTES: usize = 4_096;
@@ -363,7 +365,7 @@ impl From<&Instance> for pb::ServiceInstance {
             zone: instance.zone.to_string(),
             weight: Some(instance.weight),
             warning_weight: Some(instance.warning_weight),
-            checks: instance.checks.iter().map(Into::into).collect(),
+            checks: instance.checks.iter().map(Into::into).chain(node_problems(instance)).collect(),
             health: pb::Health::from(instance.health()).into(),
             maintenance_reason: maintenance.unwrap_or_default().to_owned(),
             managed: instance.managed,
@@ -375,6 +377,26 @@ impl From<&Instance> for pb::ServiceInstance {
             },
         }
     }
+}
+
+/// Lists the problems of the instance's node, which lower the instance's health too. As in Consul, maintenance is a
+/// critical check. The definitions of the checks are left out, because they are not part of the instance.
+fn node_problems(instance: &Instance) -> Vec<pb::InstanceCheck> {
+    let Some(node) = &instance.node_record else { return Vec::new() };
+    let problem = |id: String, name: &str, status: Health, output: &str| pb::InstanceCheck {
+        id,
+        name: name.to_owned(),
+        status: pb::Health::from(status).into(),
+        output: output.to_owned(),
+        ..Default::default()
+    };
+
+    let maintenance = node.maintenance.iter();
+    let maintenance =
+        maintenance.map(|reason| problem(NODE_MAINTENANCE_CHECK.to_owned(), "", Health::Critical, reason));
+    let failing = node.checks.iter().filter(|check| check.status != Health::Passing);
+    let failing = failing.map(|check| problem(format!("node:{}", check.id), &check.name, check.status, &check.output));
+    maintenance.chain(failing).collect()
 }
 
 impl From<&Check> for pb::InstanceCheck {

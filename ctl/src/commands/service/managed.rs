@@ -9,6 +9,7 @@ use conclave_client::{
     Client, Code, Error,
     registry::{self, Absence, Health, InstanceCheck, ManagedInstance, ServiceSummary},
 };
+use conclave_registry::NODE_MAINTENANCE_CHECK;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -185,10 +186,30 @@ pub(super) async fn warn_of_absent(client: &Client, service: &str) {
     }
 }
 
+/// Says so if an instance whose own maintenance has ended is still in that of its node.
+pub(super) async fn warn_of_node_maintenance(client: &Client, name: &InstanceName) {
+    // The change has succeeded, and the user may lack the permission to read.
+    let Ok(instances) = client.registry().instances(&name.service).await else { return };
+    let node = name.node.as_deref().unwrap_or_default();
+    let changed = instances.iter().find(|instance| instance.id == name.id && instance.node == node);
+    if changed.is_some_and(|instance| instance.checks.iter().any(|check| check.id == NODE_MAINTENANCE_CHECK)) {
+        warn(escaped(&format!("{} still gets no traffic, because its node is in maintenance", name.id)));
+    }
+}
+
 /// Returns the name of the health of `instance`, or of one of its checks. Starting is no failure.
 fn state_name(instance: &registry::ServiceInstance, health: Health) -> String {
     let is_starting = health == Health::Critical && instance.absence() == Absence::Starting;
     if is_starting { "starting".to_owned() } else { health.as_str_name().to_lowercase() }
+}
+
+/// Whether only its weight keeps traffic away from the instance.
+fn has_zero_weight(instance: &registry::ServiceInstance) -> bool {
+    match instance.health() {
+        Health::Passing => instance.weight == Some(0),
+        Health::Warning => instance.warning_weight == Some(0),
+        _ => false,
+    }
 }
 
 fn as_json(instance: &registry::ServiceInstance) -> Value {
@@ -212,7 +233,13 @@ fn as_lines(instance: &registry::ServiceInstance) -> Vec<String> {
     let address = registry::address(instance);
     let tags = instance.tags.join(",");
     let id = if instance.id == address { "" } else { &instance.id };
-    let fields = [("id", id), ("node", &instance.node), ("tags", &tags), ("reason", &instance.maintenance_reason)];
+    let fields = [
+        ("id", id),
+        ("node", &instance.node),
+        ("tags", &tags),
+        ("weight", if has_zero_weight(instance) { "0 (no traffic)" } else { "" }),
+        ("reason", &instance.maintenance_reason),
+    ];
     let fields = fields.iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!("{name}={value}"));
     let words: Vec<_> = [address, state_name(instance, instance.health())].into_iter().chain(fields).collect();
     let checks = instance.checks.iter().map(|check| {

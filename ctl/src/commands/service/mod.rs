@@ -58,6 +58,9 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
             let reason = if disable { None } else { Some(reason.unwrap_or_default()) };
             let outcome = managed::instance(&client, &instance).set_maintenance(reason.as_deref()).await;
             managed::explain_if_plain(&client, &instance, outcome).await?;
+            if disable {
+                managed::warn_of_node_maintenance(&client, &instance).await;
+            }
         }
         Service::Expose { service, remove: true, .. } => client.registry().unexpose(&service).await?,
         Service::Expose { service, prefix, .. } => {
