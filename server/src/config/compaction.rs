@@ -21,6 +21,13 @@ pub struct Compaction {
     pub auto_disarm_nospace: bool,
 }
 
+impl Compaction {
+    /// Whether history is ever compacted without a request. A negative quota is unlimited, so no store comes near it.
+    pub(crate) fn is_automatic(&self, quota_bytes: i64) -> bool {
+        self.automatic.is_some_and(|mode| mode != AutoCompaction::NearQuota || quota_bytes >= 0)
+    }
+}
+
 /// How much history automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutoCompaction {

@@ -41,7 +41,7 @@ pub(super) fn render(handle: &Handle, shared: &Shared) -> String {
     sessions(&mut text, handle);
     health(&mut text, &shared.health);
     certificates(&mut text, &shared.certificates);
-    missing_auth(&mut text, handle, shared);
+    settings(&mut text, handle, shared);
     shared.issuers.write_metrics(&mut text);
     text.collect(&CallCollector(shared));
     handle.stats().applied.write(&mut text, shared.calls.iter().map(|calls| calls.reads.get()).sum());
@@ -77,7 +77,7 @@ pub(super) fn render_summary(handle: &Handle, shared: &Shared) -> String {
     store(&mut text, handle, shared);
     watchers(&mut text, handle);
     certificates(&mut text, &shared.certificates);
-    missing_auth(&mut text, handle, shared);
+    settings(&mut text, handle, shared);
     shared.issuers.write_metrics(&mut text);
     call_metrics::durations(&mut text, shared);
     contents(&mut text, handle);
@@ -142,10 +142,24 @@ fn member(text: &mut Text, handle: &Handle) {
     }
 }
 
-fn missing_auth(text: &mut Text, handle: &Handle, shared: &Shared) {
-    let is_missing = shared.expects_auth && !handle.read_view().is_auth_enabled;
+/// Writes the facts about this member's settings that a diagnosis needs.
+fn settings(text: &mut Text, handle: &Handle, shared: &Shared) {
+    let store = handle.read_view();
+    let mut gauge = |name, help, value: bool| text.single(name, Kind::Gauge, help, u64::from(value));
+
     let help = "1 if authentication is off although this member has a root password or requires ZooKeeper logins.";
-    text.single("conclave_auth_missing", Kind::Gauge, help, u64::from(is_missing));
+    gauge("conclave_auth_missing", help, shared.expects_auth && !store.is_auth_enabled);
+
+    let lacks_user = match &shared.registry.options().anonymous_user {
+        Some(user) => auth::user(&store.view, user).is_none(),
+        None => shared.front_ends.dns.is_some(),
+    };
+    let help =
+        "1 if authentication is on, and the anonymous user that this member names or needs for DNS does not exist.";
+    gauge("conclave_anonymous_user_missing", help, store.is_auth_enabled && lacks_user);
+
+    let help = "1 if this member compacts history by itself, after a retention or near the quota.";
+    gauge("conclave_auto_compaction_enabled", help, shared.compacts_history);
 }
 
 fn integrity(text: &mut Text, handle: &Handle) {

@@ -14,7 +14,21 @@ const LARGE_VALUE_BYTES: u64 = 512 << 10;
 const MAX_HOT_KEYS: usize = 3;
 const HOT_CHANGES_PER_S: f64 = 50.0;
 
+/// Whether a long history may be one that the cluster will compact by itself.
+///
+/// Without metrics, that is assumed of Conclave, which does so by default. etcd has no feature level, and does not.
+fn may_compact_itself(report: &ClusterReport) -> bool {
+    let mut pages = report.voters().filter_map(|voter| voter.page.as_ref()).peekable();
+    if pages.peek().is_none() {
+        return report.level.is_some();
+    }
+    pages.any(|page| page.value("conclave_auto_compaction_enabled") == Some(1.0))
+}
+
 pub(super) fn history(report: &ClusterReport) -> Vec<Finding> {
+    if may_compact_itself(report) {
+        return Vec::new();
+    }
     let newest = report.revision();
     let Some(old) = report.inspection.old_revision.filter(|old| newest - old >= SHORT_HISTORY) else {
         return Vec::new();
@@ -23,7 +37,7 @@ pub(super) fn history(report: &ClusterReport) -> Vec<Finding> {
         "compaction",
         Severity::Warning,
         format!("revision {old}, from {} changes ago, is still readable: history is not being compacted", newest - old),
-        "the store grows with every write until it nears its quota, or with --auto-compaction-retention=0 until writes stop",
+        "unless a retention or a client compacts it, the store grows with every write until writes stop",
         needing_quorum(
             report,
             format!("run `conclavectl compaction {newest}`, and start members with --auto-compaction-retention=1h"),

@@ -40,6 +40,7 @@ const RULES: &[Rule] = &[
     data::hot,
     data::users,
     auth::missing,
+    auth::anonymous_user,
 ];
 
 /// Returns all findings, most severe first.

@@ -223,6 +223,21 @@ fn expiring_certificates_are_reported() {
 }
 
 #[test]
+fn a_long_history_is_no_problem_if_the_cluster_may_compact_it() {
+    let with_metrics = |text: Option<&str>| {
+        after(|report| {
+            status_mut(report, 0).header.as_mut().unwrap().revision = 20_000;
+            report.inspection.old_revision = Some(1);
+            report.level = Some(6);
+            report.members[0].page = text.map(Page::parse);
+        })
+    };
+    assert_eq!(with_metrics(None), []);
+    assert_eq!(with_metrics(Some("conclave_auto_compaction_enabled 1\n")), []);
+    assert_eq!(with_metrics(Some("conclave_auto_compaction_enabled 0\n")), [("compaction", Severity::Warning)]);
+}
+
+#[test]
 fn history_size_and_user_problems_are_reported() {
     let history = |newest| {
         after(|report| {

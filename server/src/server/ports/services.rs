@@ -128,6 +128,7 @@ impl Services {
             profiles: config.http.profiles,
             shares_status: config.shares_status(),
             expects_auth: config.expects_auth(),
+            compacts_history: config.compaction.is_automatic(config.quota_bytes),
             peer_guard: Arc::clone(peer_guard),
             lock_clients: Arc::default(),
             health: Checks::default(),

@@ -52,7 +52,7 @@ async fn advice_for_a_full_store_resumes_writes() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: writes 10,000 revisions"]
 async fn advice_for_a_busy_key_works() -> Result<()> {
-    let cluster = Cluster::unproxied(Kind::Conclave, 1, Vec::new())?;
+    let cluster = Cluster::unproxied(Kind::Conclave, 1, vec!["--auto-compaction-retention=0".to_owned()])?;
     let shell = Shell::new(&cluster.urls()[0])?;
     let client = Client::connect(&cluster.urls()[0]).await?;
     let put = pb::PutRequest { key: "it's $HOME `pwd`\n".into(), value: "busy".into(), ..Default::default() };
