@@ -129,6 +129,7 @@ interface LockClient {
   pid?: number;
   program?: string;
   user?: string;
+  holds?: boolean;
   since_unix_ms: Int64;
 }
 
@@ -142,6 +143,7 @@ interface QueueEntry {
 interface ConsulLock {
   key: Base64;
   lock_index?: Int64;
+  modify_index?: Int64;
   session: string;
   name?: string;
   node: string;
@@ -155,6 +157,7 @@ interface LockEntry {
   queue?: QueueEntry[];
   length: Int64;
   holders?: Int64;
+  undecided?: Int64;
   truncated?: boolean;
 }
 
@@ -236,7 +239,13 @@ interface Responses {
   ListKeys: { entries?: KeyEntry[]; next?: Base64; examined?: Int64; total?: Int64 };
   ListDeletions: { deletions?: { key: Base64; revision: Int64 }[]; next?: Base64 };
   ListLeases: { leases?: LeaseEntry[]; next?: Int64 };
-  ListLocks: { locks?: LockEntry[]; next?: Int64; consul_locks?: ConsulLock[]; consul_next?: Base64 };
+  ListLocks: {
+    locks?: LockEntry[];
+    next?: Int64;
+    consul_locks?: ConsulLock[];
+    consul_next?: Base64;
+    cut_leases?: Int64[];
+  };
   Activity: { seconds?: number; prefixes?: Load[]; clients?: Load[]; total: Load };
   Range: { header: Header; kvs?: KeyValue[]; count?: Int64 };
   Txn: { succeeded?: boolean; responses?: { response_range?: { kvs?: KeyValue[] } }[] };

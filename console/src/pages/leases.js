@@ -1,16 +1,21 @@
 // Leases and their keys.
 
-import { FormButton } from "../components/form.js";
+import { FormButton, withFields } from "../components/form.js";
+import { icon } from "../components/icon.js";
 import { breadcrumbs, Card, command, emptyState, facts, meter, pageHeader, whenLoaded } from "../components/layout.js";
 import { pager, table } from "../components/table.js";
 import { keyLink, leaseLink, showBytes } from "../components/text.js";
 import { call } from "../lib/api.js";
-import { fromBase64 } from "../lib/bytes.js";
+import { fromBase64, fromText, toText } from "../lib/bytes.js";
 import { count, duration, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { usePermissions } from "../lib/permissions.js";
 import { useCall, useQuery } from "../lib/query.js";
 import { link, navigate } from "../lib/router.js";
+import { LeaseSearch, parseLeaseId } from "./lease-search.js";
+
+/** The dialog names few keys, so that its buttons stay in view. */
+const KEYS_IN_DIALOG = 5;
 
 /** @param {LeaseEntry} lease */
 const keyCount = (lease) => (lease.truncated ? "more than " : "") + plural(lease.key_count, "key");
@@ -45,23 +50,39 @@ const leaseTable = (leases) =>
 
 /** @param {{params: Params}} props */
 export function LeasesPage({ params }) {
+  const { search = "" } = params;
+  const find = withFields((fields) => navigate("leases", { search: fromText(fields.search) || undefined }));
+  return html`
+    ${pageHeader("Leases", "A lease's keys are deleted when its client stops renewing it.")}
+    <${Card}>
+      <form class="toolbar" key=${search} onSubmit=${find}>
+        <div class="search">
+          ${icon("search")}
+          <input name="search" defaultValue=${toText(search)} aria-label="Key or lease ID" placeholder="Key or lease ID" autocapitalize="off" />
+        </div>
+        <button>Find</button>
+      </form>
+      <${search ? LeaseSearch : LeaseList} params=${params} />
+    <//>`;
+}
+
+/** @param {{params: Params}} props */
+function LeaseList({ params }) {
   const query = useCall("ListLeases", { from: params.from }, { poll: true });
   const none = emptyState(
     "leases",
-    "No leases here",
+    query.data?.next ? "No leases on this page" : "No leases here",
     "A lease appears here if you may read its keys. To create one:",
     command("conclavectl lease grant 60"),
   );
-  return html`
-    ${pageHeader("Leases", "A lease's keys are deleted when its client stops renewing it.")}
-    <${Card}>${whenLoaded(query, ({ leases, next }) => [leases ? leaseTable(leases) : none, pager("leases", params, next)])}<//>`;
+  return whenLoaded(query, ({ leases, next }) => [leases ? leaseTable(leases) : none, pager("leases", params, next)]);
 }
 
 /** @param {string} hex */
 async function loadLease(hex) {
-  const match = /^(-?)0*([1-9a-f][0-9a-f]{0,15})$/i.exec(hex);
-  if (!match) throw new Error("A lease ID has up to 16 hexadecimal digits.");
-  return call("ListLeases", { id: match[1] + BigInt(`0x${match[2]}`) });
+  const id = parseLeaseId(hex);
+  if (!id) throw new Error("A lease ID has up to 16 hexadecimal digits.");
+  return call("ListLeases", { id });
 }
 
 /** @param {{params: Params}} props */
@@ -75,8 +96,8 @@ export function LeasePage({ params: { id = "" } }) {
     (lease.keys ?? []).every((key) => mayWrite({ key })) &&
     html`
     <${FormButton} action="Revoke lease" danger onSubmit=${revoke}>
-      <p>This deletes <strong>${keyCount(lease)}</strong>, and releases the locks that the lease holds.</p>
-      ${attachedKeys(lease)}
+      <p>This deletes <strong>${keyCount(lease)}</strong>, and releases the locks that the lease holds. Its client may still be working.</p>
+      ${attachedKeys({ ...lease, keys: lease.keys?.slice(0, KEYS_IN_DIALOG) })}
     <//>`;
   const content = () => {
     if (!lease)

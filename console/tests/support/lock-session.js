@@ -20,7 +20,7 @@ function grpcFrame(message) {
 }
 
 /** Holds or waits for a lock, as Conclave's clients do, until the member stops. */
-export async function lockAs(member, token, name, { host, pid, program }, value = "") {
+export async function lockAs(member, token, name, { host, pid, program }, value = "", permits = 1) {
   const ignore = () => {};
   const stream = connect(member.url, { rejectUnauthorized: false })
     .on("error", ignore)
@@ -33,7 +33,7 @@ export async function lockAs(member, token, name, { host, pid, program }, value 
 
   const open = { 2: 1, 3: 3_600_000, 4: 3_600_000 };
   const start = { 1: open, 3: { 1: host, 2: pid, 3: program } };
-  const acquire = { 1: 1, 2: name, 3: value };
+  const acquire = { 1: 1, 2: name, 3: value, 4: permits };
   stream.write(Buffer.concat([grpcFrame({ 1: start }), grpcFrame({ 4: acquire })]));
   await until(`the key of ${name} is queued`, () => responses.includes(`${name}/`));
 }

@@ -2,13 +2,14 @@
 //!
 //! A lock is a queue of the keys under `NAME/`. Its first `holders` entries hold it, and the others wait. A response
 //! may list fewer entries than the queue's `length`, which is itself only a lower bound if `truncated` is set.
+//! A Consul lock is a single key, and has no queue.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use chrono::{DateTime, SecondsFormat, Utc};
 use conclave_wire::conclave::admin::v1::{
-    ListLocksRequest, LockClient, LockEntry, QueueEntry, inspect_client::InspectClient,
+    ConsulLock, ListLocksRequest, LockClient, LockEntry, QueueEntry, inspect_client::InspectClient,
 };
 use serde_json::{Value, json};
 
@@ -17,7 +18,7 @@ use crate::{
     cli::{Globals, Locks},
     client::Repeat,
     failure::Failure,
-    print::{Format, draw, duration, emit, escaped_json, quote},
+    print::{Format, draw, duration, emit, escaped_json, quote, warn},
 };
 
 pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
@@ -28,62 +29,116 @@ pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
         format => return Err(format.not_supported()),
     };
     let name = args.name.map(bytes);
-    let locks = list(&invocation, name.as_deref()).await?;
+    let Listing { locks, consul_locks, cut_leases } = list(&invocation, name.as_deref()).await?;
 
     let text = match (&locks[..], name) {
-        _ if is_json => locks.iter().map(|lock| format!("{}\n", escaped_json(&to_json(lock).to_string()))).collect(),
+        _ if is_json => {
+            let objects = locks.iter().map(to_json).chain(consul_locks.iter().map(consul_json));
+            objects.map(|object| escaped_json(&object.to_string()) + "\n").collect()
+        }
+        ([], _) if !consul_locks.is_empty() => consul_table(&consul_locks),
+        ([], None) if !cut_leases.is_empty() => "No lock was found.\n".to_owned(),
         ([], None) => "No lock is held, or none that you may read.\n".to_owned(),
         ([], Some(name)) => format!("The lock {} is free, or you may not read its keys.\n", quote(&name)),
-        (_, None) => overview(&locks) + &name_conflicts(&locks),
-        ([lock, ..], Some(_)) => queue_table(lock) + &name_conflicts(&locks),
+        (_, None) => overview(&locks) + &name_conflicts(&locks) + &consul_table(&consul_locks),
+        ([lock, ..], Some(_)) => queue_table(lock) + &name_conflicts(&locks) + &consul_table(&consul_locks),
     };
-    emit(text.as_bytes())
+    emit(text.as_bytes())?;
+
+    for lease in cut_leases {
+        warn(format_args!(
+            "the list is cut, because lease {lease:x} has too many keys or locks; name a lock to see it"
+        ));
+    }
+    Ok(())
 }
 
 /// Returns a sentence about the holder with this fencing token, if the cluster knows its client.
 pub(super) async fn describe_holder(invocation: &Invocation, name: &[u8], token: i64) -> Option<String> {
-    let lock = list(invocation, Some(name)).await.ok()?.pop()?;
+    let lock = list(invocation, Some(name)).await.ok()?.locks.pop()?;
     let client = lock.queue.first()?.client.as_ref().filter(|client| client.token == token && client.holds)?;
     let user = if client.user.is_empty() { String::new() } else { format!(" as {}", cell(&client.user)) };
     Some(format!("Held by {} on {}{user} since {}", process(client), cell(&client.host), since(client)))
 }
 
+#[derive(Default)]
+struct Listing {
+    locks: Vec<LockEntry>,
+    consul_locks: Vec<ConsulLock>,
+    /// The leases that may have more locks than are listed.
+    cut_leases: Vec<i64>,
+}
+
 /// Reads one lock with its queue, or all locks with their first entries.
-async fn list(invocation: &Invocation, name: Option<&[u8]>) -> Result<Vec<LockEntry>, Failure> {
+async fn list(invocation: &Invocation, name: Option<&[u8]>) -> Result<Listing, Failure> {
     let prefix = name.map(|name| Bytes::from([name, b"/"].concat())).unwrap_or_default();
     let mut client = invocation.client();
+    let mut listing = Listing::default();
     let mut locks = BTreeMap::new();
-    let mut from = None;
-    loop {
-        let request = ListLocksRequest { from, prefix: prefix.clone(), ..Default::default() };
+
+    // Each response has a page of both kinds of lock. Once a kind is complete, its further pages are repeats.
+    let (mut from, mut consul_from) = (None, Bytes::new());
+    let (mut wants_queues, mut wants_consul) = (true, true);
+    while wants_queues || wants_consul {
+        let request = ListLocksRequest { from, prefix: prefix.clone(), consul_from: consul_from.clone() };
         let page = rpc!(client, Repeat::Yes, InspectClient.list_locks, request)?;
-        // A lock with waiters can be on several pages.
-        locks.extend(page.locks.into_iter().map(|lock| (lock.prefix.clone(), lock)));
-        from = page.next;
-        if from.is_none() {
-            return Ok(locks.into_values().collect());
+        if wants_queues {
+            // A lock with waiters can be on several pages.
+            locks.extend(page.locks.into_iter().map(|lock| (lock.prefix.clone(), lock)));
+            listing.cut_leases.extend(page.cut_leases);
+            wants_queues = page.next.is_some();
+            from = page.next.or(Some(i64::MAX));
+        }
+        if wants_consul {
+            listing.consul_locks.extend(page.consul_locks);
+            wants_consul = !page.consul_next.is_empty();
+            consul_from = page.consul_next;
         }
     }
+    Ok(Listing { locks: locks.into_values().collect(), ..listing })
 }
 
 const ENTRY_COLUMNS: [&str; 6] = ["HOST", "PROCESS", "USER", "SINCE", "LEASE", "TOKEN"];
 
 fn overview(locks: &[LockEntry]) -> String {
     let row = |lock: &LockEntry| {
-        let waiting =
-            if lock.truncated { "unknown".to_owned() } else { lock.length.saturating_sub(lock.holders).to_string() };
+        let bound = if lock.undecided > 0 { "at most " } else { "" };
+        let waiting = format!("{bound}{}", lock.length.saturating_sub(lock.holders));
+        let counts =
+            if lock.truncated { ["unknown"; 2].map(str::to_owned) } else { [lock.holders.to_string(), waiting] };
         let holder = lock.queue.first().map(entry_cells).unwrap_or_default();
-        [&[quote(lock_name(lock))][..], &holder, &[waiting]].concat()
+        [&[quote(lock_name(lock))][..], &holder, &counts].concat()
     };
-    draw(&[&["NAME"][..], &ENTRY_COLUMNS, &["WAITING"]].concat(), &locks.iter().map(row).collect::<Vec<_>>())
+    let columns = [&["NAME"][..], &ENTRY_COLUMNS, &["HOLDERS", "WAITING"]].concat();
+    draw(&columns, &locks.iter().map(row).collect::<Vec<_>>())
+}
+
+fn consul_table(locks: &[ConsulLock]) -> String {
+    let row = |lock: &ConsulLock| {
+        let lease = if lock.lease == 0 { "no TTL".to_owned() } else { format!("{:x}", lock.lease) };
+        vec![quote(&lock.key), cell(&lock.node), cell(&lock.name), cell(&lock.user), cell(&lock.session), lease]
+    };
+    let rows: Vec<_> = locks.iter().map(row).collect();
+    if rows.is_empty() {
+        String::new()
+    } else {
+        draw(&["CONSUL KEY", "NODE", "HOLDER", "USER", "SESSION", "LEASE"], &rows)
+    }
+}
+
+/// An entry behind the holders can hold a lock whose name is below this one's.
+fn holds(lock: &LockEntry, position: u64, entry: &QueueEntry) -> bool {
+    position < lock.holders || entry.client.as_ref().is_some_and(|client| client.holds)
 }
 
 fn queue_table(lock: &LockEntry) -> String {
     let row = |(position, entry): (u64, &QueueEntry)| {
         let state = if is_data(lock, entry) {
             "not a lock key"
-        } else if position < lock.holders {
+        } else if holds(lock, position, entry) {
             "holds"
+        } else if position < lock.holders + lock.undecided {
+            "waits, or has a permit"
         } else {
             "waits"
         };
@@ -137,12 +192,26 @@ fn to_json(lock: &LockEntry) -> Value {
         });
         json!({
             "key": String::from_utf8_lossy(&key.key), "lease": format!("{:x}", key.lease), "token": key.create_revision,
-            "holds": position < lock.holders, "shared": entry.shared, "client": client,
+            "holds": holds(lock, position, entry), "shared": entry.shared, "client": client,
         })
     };
     json!({
         "name": String::from_utf8_lossy(lock_name(lock)), "length": lock.length, "truncated": lock.truncated,
+        "holders": lock.holders, "undecided": lock.undecided,
         "queue": (0..).zip(&lock.queue).map(entry).collect::<Vec<_>>(),
+    })
+}
+
+/// Has the fields of [`to_json`], so that a script can treat all locks alike.
+fn consul_json(lock: &ConsulLock) -> Value {
+    let name = String::from_utf8_lossy(&lock.key);
+    let holder = json!({
+        "key": name, "lease": format!("{:x}", lock.lease), "token": lock.lock_index,
+        "holds": true, "shared": false, "client": null,
+    });
+    json!({
+        "name": name, "length": 1, "truncated": false, "holders": 1, "undecided": 0, "queue": [holder],
+        "consul_session": { "id": lock.session, "name": lock.name, "node": lock.node, "user": lock.user },
     })
 }
 

@@ -17,15 +17,22 @@ use super::{PAGE_BYTES, Scope};
 const PAGE_LOCKS: usize = 50;
 
 /// Returns the locks from the key `from` on, and the first key of the next page.
-pub(super) fn page(scope: &Scope, from: &[u8]) -> (Vec<ConsulLock>, Bytes) {
+///
+/// The prefix `NAME/` selects the key `NAME` and the keys below it, where `consul lock` and semaphores put theirs.
+pub(super) fn page(scope: &Scope, prefix: &[u8], from: &[u8]) -> (Vec<ConsulLock>, Bytes) {
     let first = Table::Values.key(from);
-    let end = prefix_end(Table::Values.prefix());
+    let named =
+        prefix.strip_suffix(b"/").map(|name| (Table::Values.key(name), Table::Values.key([name, b"\0"].concat())));
+    let below = (Table::Values.key(prefix), prefix_end(&Table::Values.key(prefix)));
+    let selected = named.into_iter().chain([below]).map(|(start, end)| (start.max(first.clone()), end));
+    let selected: Vec<_> = selected.filter(|(start, end)| start < end).collect();
+
     let holder_key = |value_key: &[u8]| match value_key.strip_prefix(Table::Values.prefix()) {
         Some(key) => Table::Holders.key(key),
         // The only bound without the prefix is the end of the table.
         None => prefix_end(Table::Holders.prefix()),
     };
-    let readable = scope.readable.within(&first, Some(&end[..]));
+    let readable = selected.iter().flat_map(|(start, end)| scope.readable.within(start, Some(&end[..])));
     let ranges: Vec<_> = readable
         .map(|(from, to)| KeyRange::Between { from: holder_key(from), to: holder_key(to.unwrap_or_default()) })
         .collect();
@@ -62,5 +69,6 @@ fn read_lock(scope: &Scope, key: &[u8]) -> Option<ConsulLock> {
         node: session.node,
         user: session.owner,
         remaining_ms: None,
+        modify_index: entry.modify_index,
     })
 }

@@ -2,7 +2,7 @@
 //!
 //! A client describes itself when it opens a LockSession stream. The description is not stored with the lock's key,
 //! because keys and values must stay as etcd's clients expect them. Instead, the member that serves the stream keeps it
-//! in memory, in its [`LockDirectory`], and [`fill`] queries the directories of all members.
+//! in memory, in its [`LockDirectory`], and [`ask_members`] queries the directories of all members.
 //!
 //! A *session* is a lease, and its streams are numbered in the order in which the client opened them. A lock's *token*
 //! is the create revision of its key.
@@ -15,16 +15,13 @@ use std::{
 
 use conclave_state::members;
 use conclave_storage::types::{LeaseId, Revision};
-use conclave_wire::conclave::{
-    admin::v1::{LockClient, LockEntry, QueueEntry},
-    v1::ClientProcess,
-};
+use conclave_wire::conclave::{admin::v1::LockClient, v1::ClientProcess};
 use futures::future::join_all;
 
 use crate::{Api, services::session::HeldSession};
 
 const MAX_TEXT_BYTES: usize = 255;
-/// Bounds the work of a query. One page of ListLocks has fewer keys than this.
+/// Bounds the work of a query.
 const MAX_KEYS_PER_QUERY: usize = 256;
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -104,33 +101,29 @@ pub(crate) fn describe(session: &HeldSession, process: &ClientProcess) -> LockCl
     }
 }
 
-/// Asks all members for the clients of the listed keys.
-pub(super) async fn fill(api: &Api, locks: &mut [LockEntry]) {
-    let key_id = |entry: &QueueEntry| entry.key.as_ref().map(|key| (LeaseId(key.lease), Revision(key.create_revision)));
-    let keys: Vec<_> = locks.iter().flat_map(|lock| &lock.queue).filter_map(key_id).collect();
+/// Asks all members for the clients of the keys.
+pub(super) async fn ask_members(api: &Api, keys: &[LockKeyId]) -> BTreeMap<LockKeyId, LockClient> {
+    let batches: Vec<_> = keys.chunks(MAX_KEYS_PER_QUERY).collect();
 
     // Start with this member's directory. `probe` queries the other members through their peer ports.
-    let mut clients = api.inspector.lock_clients.find(&keys);
-    if !keys.is_empty()
-        && let Some(probe) = &api.inspector.samples.probe
-    {
+    let mut clients: Vec<_> = batches.iter().flat_map(|batch| api.inspector.lock_clients.find(batch)).collect();
+    if let Some(probe) = &api.inspector.samples.probe {
         let members = members::all(&api.handle.read_view().view);
-        let others = members.iter().filter(|member| member.id != api.member);
-        let queries =
-            others.map(|member| tokio::time::timeout(MEMBER_TIMEOUT, probe.lock_clients(&api.handle, member, &keys)));
+        let mut queries = Vec::new();
+        for member in members.iter().filter(|member| member.id != api.member) {
+            for batch in &batches {
+                queries.push(tokio::time::timeout(MEMBER_TIMEOUT, probe.lock_clients(&api.handle, member, batch)));
+            }
+        }
         // A member that times out adds nothing.
         clients.extend(join_all(queries).await.into_iter().flatten().flatten());
     }
 
-    for lock in locks {
-        for entry in &mut lock.queue {
-            let key = key_id(entry);
-            let reports =
-                clients.iter().filter(|client| key == Some((LeaseId(client.session), Revision(client.token))));
-            entry.client = reports.max_by_key(|client| client.stream).cloned();
-        }
-        // The keys alone do not tell how many permits a semaphore has.
-        let known_holders = lock.queue.iter().filter(|entry| entry.client.as_ref().is_some_and(|client| client.holds));
-        lock.holders = lock.holders.max(known_holders.count() as u64);
+    // Of several reports about a key, the one from the newest stream comes last, and replaces the others.
+    clients.sort_by_key(|client| client.stream);
+    let mut by_key = BTreeMap::new();
+    for client in clients {
+        by_key.insert((LeaseId(client.session), Revision(client.token)), client);
     }
+    by_key
 }

@@ -17,13 +17,13 @@ use conclave_state::{
     mvcc::{self, Browse},
     session, state,
 };
-use conclave_storage::types::LeaseId;
+use conclave_storage::types::{LeaseId, Revision};
 use conclave_wire::conclave::admin::v1 as pb;
 
 use super::{
     Allowance, PAGE_BYTES, Scope, consul_locks, keys,
     leases::{self, MAX_EXAMINED_KEYS},
-    lock_clients,
+    lock_clients::{self, LockKeyId},
 };
 use crate::{
     Api,
@@ -41,21 +41,22 @@ const MAX_LOCKS_PER_LEASE: usize = 200;
 const MAX_EXAMINED_QUEUE_KEYS: usize = 2 * MAX_EXAMINED_KEYS;
 /// The most holders and waiters that are listed when the request names one lock.
 const MAX_QUEUE_ENTRIES: usize = 50;
+/// The most keys whose clients one call asks the members for.
+const MAX_ASKED_KEYS: usize = 1_024;
 
 pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::ListLocksRequest = codec::decode(message)?;
     let scope = Scope::of(api, &metadata).await?;
-    let read = move || {
-        if request.prefix.is_empty() { page_of_locks(&scope, &request) } else { one_lock(&scope, &request.prefix) }
-    };
-    let mut page = api.readers.run(read).await?;
+    let (mut page, queues) = api.readers.run(move || read(&scope, &request)).await?;
+
+    let clients = lock_clients::ask_members(api, &keys_to_ask_for(&queues)).await;
+    page.locks = queues.into_iter().map(|queue| queue.with_clients(&clients)).collect();
 
     let entries = page.locks.iter_mut().flat_map(|lock| &mut lock.queue);
     let queue_leases = entries.filter_map(|entry| Some((entry.key.as_ref()?.lease, &mut entry.remaining_ms)));
     let consul_leases =
         page.consul_locks.iter_mut().filter(|lock| lock.lease != 0).map(|lock| (lock.lease, &mut lock.remaining_ms));
     leases::fill_remaining(api, queue_leases.chain(consul_leases)).await;
-    lock_clients::fill(api, &mut page.locks).await;
     Ok(codec::encode(&page))
 }
 
@@ -65,41 +66,75 @@ fn may_read_queue(scope: &Scope, prefix: &[u8]) -> bool {
     scope.readable.cover(prefix, &state::prefix_end(prefix))
 }
 
-/// Lists the lock at `prefix` with its queue, unless the queue is empty or the caller may not read it.
-fn one_lock(scope: &Scope, prefix: &Bytes) -> pb::ListLocksResponse {
-    let mut response = pb::ListLocksResponse { header: scope.header, ..Default::default() };
-    if may_read_queue(scope, prefix) {
-        let lock = read_queue(scope, prefix, MAX_QUEUE_ENTRIES, &mut Allowance::of_keys(MAX_EXAMINED_QUEUE_KEYS));
-        if lock.length > 0 {
-            response.locks.push(lock);
-        }
+/// Returns the response without its `locks`, and the queues from which those are made.
+fn read(scope: &Scope, request: &pb::ListLocksRequest) -> (pb::ListLocksResponse, Vec<Queue>) {
+    let (consul_locks, consul_next) = consul_locks::page(scope, &request.prefix, &request.consul_from);
+    let response = pb::ListLocksResponse { header: scope.header, consul_locks, consul_next, ..Default::default() };
+    if !request.prefix.is_empty() {
+        return (response, Vec::from_iter(one_lock(scope, &request.prefix)));
     }
-    response
-}
 
-/// Lists the locks from the request's cursors on, each with only the first entry of its queue.
-fn page_of_locks(scope: &Scope, request: &pb::ListLocksRequest) -> pb::ListLocksResponse {
-    let mut page =
-        Page { locks: BTreeMap::new(), bytes: 0, queue_allowance: Allowance::of_keys(MAX_EXAMINED_QUEUE_KEYS) };
-    let next_cursor = leases::walk(scope, request.from, |lease, _grant, walk_allowance| {
+    let mut page = Page {
+        locks: BTreeMap::new(),
+        cut_leases: Vec::new(),
+        bytes: 0,
+        queue_allowance: Allowance::of_keys(MAX_EXAMINED_QUEUE_KEYS),
+    };
+    let next = leases::walk(scope, request.from, |lease, _grant, walk_allowance| {
         page.add_locks_of(scope, lease, walk_allowance);
         page.has_room_for_another_lease()
     });
+    (pb::ListLocksResponse { next, cut_leases: page.cut_leases, ..response }, page.locks.into_values().collect())
+}
 
-    let (consul_locks, consul_next) = consul_locks::page(scope, &request.consul_from);
-    pb::ListLocksResponse {
-        header: scope.header,
-        locks: page.locks.into_values().collect(),
-        next: next_cursor,
-        consul_locks,
-        consul_next,
+/// Reads the lock at `prefix`, unless its queue is empty or the caller may not read it.
+fn one_lock(scope: &Scope, prefix: &Bytes) -> Option<Queue> {
+    let mut allowance = Allowance::of_keys(MAX_EXAMINED_QUEUE_KEYS);
+    let queue = may_read_queue(scope, prefix).then(|| read_queue(scope, prefix, MAX_QUEUE_ENTRIES, &mut allowance));
+    queue.filter(|queue| queue.lock.length > 0)
+}
+
+/// A lock as far as its keys tell.
+struct Queue {
+    lock: pb::LockEntry,
+    /// All keys, oldest first.
+    keys: Vec<LockKeyId>,
+    /// How many keys at the front could belong to a semaphore. They look the same as those of a mutex.
+    semaphore_keys: usize,
+}
+
+impl Queue {
+    /// Adds the clients, and what they tell about the holders of a semaphore.
+    fn with_clients(self, clients: &BTreeMap<LockKeyId, pb::LockClient>) -> pb::LockEntry {
+        let Self { mut lock, keys, semaphore_keys } = self;
+        for (entry, key) in lock.queue.iter_mut().zip(&keys) {
+            entry.client = clients.get(key).cloned();
+        }
+
+        // Permits are granted in order, so every key before a holder holds, and every key after a waiter waits.
+        let reports: Vec<_> = keys[..semaphore_keys].iter().map(|key| Some(clients.get(key)?.holds)).collect();
+        let holders = reports.iter().rposition(|holds| *holds == Some(true)).map_or(1, |last| last + 1);
+        lock.holders = lock.holders.max(holders as u64).min(keys.len() as u64);
+        lock.undecided = reports.iter().skip(holders).take_while(|holds| holds.is_none()).count() as u64;
+        lock
     }
+}
+
+/// Selects the keys that are listed or may hold a permit. The front of every queue comes before the rest of any.
+fn keys_to_ask_for(queues: &[Queue]) -> Vec<LockKeyId> {
+    let mut wanted = Vec::new();
+    for queue in queues {
+        wanted.extend(queue.keys.iter().take(queue.semaphore_keys.max(queue.lock.queue.len())).enumerate());
+    }
+    wanted.sort_by_key(|(position, _)| *position);
+    wanted.into_iter().take(MAX_ASKED_KEYS).map(|(_, key)| *key).collect()
 }
 
 /// The locks that a walk over the leases has found so far.
 struct Page {
     /// By prefix.
-    locks: BTreeMap<Bytes, pb::LockEntry>,
+    locks: BTreeMap<Bytes, Queue>,
+    cut_leases: Vec<i64>,
     /// An estimate of the page's size: the prefix and one key of each lock.
     bytes: usize,
     queue_allowance: Allowance,
@@ -111,25 +146,31 @@ impl Page {
     }
 
     /// Adds the locks that `lease` holds or waits for. Those beyond [`MAX_LOCKS_PER_LEASE`] or [`MAX_PAGE_BYTES`] are
-    /// skipped, because the next page cannot resume within a lease.
+    /// skipped, because the next page cannot resume within a lease. The lease is then reported as cut.
     fn add_locks_of(&mut self, scope: &Scope, lease: LeaseId, walk_allowance: &mut Allowance) {
         let lease_suffix = format!("/{:x}", lease.0);
-        let mut new_prefixes = BTreeSet::new();
-        leases::visit_keys(scope, lease, walk_allowance, |key| {
-            if new_prefixes.len() >= MAX_LOCKS_PER_LEASE || self.bytes >= MAX_PAGE_BYTES {
-                return;
-            }
+        let mut new_prefixes = BTreeSet::<Bytes>::new();
+        let mut has_skipped_locks = false;
+        let mut is_readable = true;
+        let has_more_keys = leases::visit_keys(scope, lease, walk_allowance, |key| {
+            is_readable &= scope.readable.reach(key).is_some();
             let Some(prefix) = lock_prefix(key, lease_suffix.as_bytes()) else { return };
-            if self.locks.contains_key(prefix) || !may_read_queue(scope, prefix) {
+            // A lease can have several keys in one queue.
+            if self.locks.contains_key(prefix) || new_prefixes.contains(prefix) || !may_read_queue(scope, prefix) {
                 return;
             }
 
-            // A lease can have several keys in one queue.
-            let is_new = new_prefixes.insert(Bytes::copy_from_slice(prefix));
-            if is_new {
+            if new_prefixes.len() >= MAX_LOCKS_PER_LEASE || self.bytes >= MAX_PAGE_BYTES {
+                has_skipped_locks = true;
+            } else {
+                new_prefixes.insert(Bytes::copy_from_slice(prefix));
                 self.bytes += prefix.len() + key.len();
             }
         });
+        // The ID of a lease is shown only to callers that may read its keys, or a lock whose key contains the ID.
+        if has_skipped_locks || (has_more_keys && (is_readable || !new_prefixes.is_empty())) {
+            self.cut_leases.push(lease.0);
+        }
 
         for prefix in new_prefixes {
             let lock = read_queue(scope, &prefix, /* max_entries */ 1, &mut self.queue_allowance);
@@ -156,7 +197,7 @@ fn lock_prefix<'a>(key: &'a [u8], lease_suffix: &[u8]) -> Option<&'a [u8]> {
 
 /// Reads the keys below `prefix`, and lists the oldest `max_entries`, or fewer if their names fill [`PAGE_BYTES`]. If
 /// the allowance runs out, the result is marked as truncated and lists none.
-fn read_queue(scope: &Scope, prefix: &Bytes, max_entries: usize, allowance: &mut Allowance) -> pb::LockEntry {
+fn read_queue(scope: &Scope, prefix: &Bytes, max_entries: usize, allowance: &mut Allowance) -> Queue {
     let mut entries = Vec::new();
     let mut truncated = false;
     mvcc::browse(&scope.store.view, &scope.ranges(prefix, &[]), &mut |info| {
@@ -169,12 +210,15 @@ fn read_queue(scope: &Scope, prefix: &Bytes, max_entries: usize, allowance: &mut
         pb::LockEntry { prefix: prefix.clone(), length: entries.len() as u64, truncated, ..Default::default() };
     if truncated {
         // The oldest key, which holds the lock, may be among those that were not read.
-        return lock;
+        return Queue { lock, keys: Vec::new(), semaphore_keys: 0 };
     }
 
     entries.sort_by_key(|entry| entry.create_revision);
     // The holders are the shared entries at the front, or else the first entry alone.
     lock.holders = entries.iter().take_while(|entry| session::is_shared(&entry.key)).count().max(1) as u64;
+    let ids = entries.iter().map(|entry| (LeaseId(entry.lease), Revision(entry.create_revision))).collect();
+    let may_be_permit = |key: &[u8]| session::queue_prefix(key) == Some(&prefix[..]) && !session::is_shared(key);
+    let semaphore_keys = entries.iter().take_while(|entry| may_be_permit(&entry.key)).count();
 
     let mut listed_bytes = 0;
     for entry in entries.into_iter().take(max_entries) {
@@ -185,5 +229,5 @@ fn read_queue(scope: &Scope, prefix: &Bytes, max_entries: usize, allowance: &mut
             break;
         }
     }
-    lock
+    Queue { lock, keys: ids, semaphore_keys }
 }
