@@ -203,6 +203,8 @@ interface ServiceInstance {
   zone?: string;
   tags?: string[];
   meta?: Record<string, string>;
+  weight?: number;
+  warning_weight?: number;
   checks?: { id: string; name?: string; status: Health; output?: string }[];
   health: Health;
   maintenance_reason?: string;

@@ -5,15 +5,27 @@ import { hexId } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { link } from "../lib/router.js";
 
-const MAX_INLINE_BYTES = 400;
+export const MAX_INLINE_BYTES = 400;
+/** A longer text keeps this much of its end, where names usually differ. */
+const END_BYTES = 100;
 
 /** @type {(bytes: Bytes, kind?: import("../lib/bytes.js").TextKind) => Content} */
 export const withEscapes = (bytes, kind) =>
   segments(bytes, kind).map(({ text, escaped }) => (escaped ? html`<span class="escape">${text}</span>` : text));
 
 /** @param {Bytes} bytes */
-export const showBytes = (bytes) =>
-  html`<bdi dir="ltr">${withEscapes(bytes.slice(0, MAX_INLINE_BYTES))}${bytes.length > MAX_INLINE_BYTES && "…"}</bdi>`;
+export function showBytes(bytes) {
+  if (bytes.length <= MAX_INLINE_BYTES) return html`<bdi dir="ltr">${withEscapes(bytes)}</bdi>`;
+  const start = bytes.slice(0, characterStart(bytes, MAX_INLINE_BYTES - END_BYTES));
+  const end = bytes.slice(characterStart(bytes, bytes.length - END_BYTES));
+  return html`<bdi dir="ltr">${withEscapes(start)}…${withEscapes(end)}</bdi>`;
+}
+
+/**
+ * Moves an offset past the rest of a UTF-8 character, so that a cut leaves no invalid bytes.
+ * @type {(bytes: Bytes, offset: number) => number}
+ */
+const characterStart = (bytes, offset) => offset + bytes.slice(offset, offset + 3).search(/[^\x80-\xbf]|$/);
 
 /** @param {string} text */
 export const showText = (text) => showBytes(fromText(text));

@@ -1,6 +1,7 @@
 // The findings of `conclavectl doctor`, each with its remedy.
 
 import { badge, Card, errorNotice, statusLabel } from "../../components/layout.js";
+import { LongText } from "../../components/long-text.js";
 import { showText, withEscapes } from "../../components/text.js";
 import { call } from "../../lib/api.js";
 import { fromText } from "../../lib/bytes.js";
@@ -14,7 +15,7 @@ import { useState } from "../../vendor/hooks.js";
 const KEY_RULES = ["large-value", "hot-key"];
 
 export function FindingsCard() {
-  const { overview } = useCluster();
+  const { overview, disconnected } = useCluster();
   const [ofKeys, setOfKeys] = useState(/** @type {Finding[] | null} */ (null));
   const { busy, error, run } = useAction();
   const inspect = async () => {
@@ -27,10 +28,13 @@ export function FindingsCard() {
     overview.root &&
     html`
     <button aria-disabled=${busy} onClick=${() => run(inspect)}>${busy ? "Checking…" : "Check keys too"}</button>`;
+  const none = disconnected
+    ? statusLabel("warning", "Unknown, because this member does not respond")
+    : statusLabel("good", "No problems found");
   return html`
     <${Card} title="Findings" actions=${action}>
       ${errorNotice(error)}
-      ${findings.length === 0 && html`<p class="padded">${statusLabel("good", "No problems found")}</p>`}
+      ${findings.length === 0 && html`<p class="padded">${none}</p>`}
       <ul class="findings">${[...groups.values()].map((group) => showGroup(group, overview))}</ul>
       ${ofKeys?.length === 0 && html`<footer class="muted">A sample of the keys has no large values or hot keys.</footer>`}
     <//>`;
@@ -49,12 +53,14 @@ function showGroup(group, overview) {
   const labels = { ERROR: badge("bad", "Error"), WARNING: badge("warning", "Warning"), NOTE: badge("neutral", "Note") };
   const steps = remedy
     .split("`")
-    .map((part, index) => (index % 2 ? html`<code>${showText(part)}</code>` : withEscapes(fromText(part), "line")));
+    .map((part, index) =>
+      index % 2 ? html`<code><${LongText} bytes=${fromText(part)} /></code>` : withEscapes(fromText(part), "line"),
+    );
   return html`
     <li>
       ${labels[severity ?? "NOTE"]}
       <div>
-        ${headlines.sort().map((headline) => html`<p><strong>${showText(headline)}</strong></p>`)}
+        ${headlines.sort().map((headline) => html`<p><strong><${LongText} bytes=${fromText(headline)} /></strong></p>`)}
         <p class="muted">${showText(capitalize(consequence))}.</p>
         <p><span class="remedy">Remedy:</span> ${steps}</p>
       </div>

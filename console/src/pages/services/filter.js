@@ -2,8 +2,9 @@
 
 import { withFields } from "../../components/form.js";
 import { icon } from "../../components/icon.js";
-import { emptyState } from "../../components/layout.js";
+import { emptyState, notice } from "../../components/layout.js";
 import { fromText, toText } from "../../lib/bytes.js";
+import { useCluster } from "../../lib/cluster.js";
 import { capitalize } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { navigate } from "../../lib/router.js";
@@ -80,3 +81,8 @@ export const noMatch = (next) =>
   next
     ? emptyState("search", "No match so far", "The next page continues the search.")
     : emptyState("search", "No match", "Change the search text or the health filter.");
+
+/** The lists show the serving member's own copy, which a leader keeps current. */
+export const StaleNotice = () =>
+  !useCluster().overview.leader &&
+  notice("warning", "This member has no leader, so the health below is the last that it knew and may be out of date.");

@@ -1,21 +1,37 @@
 // One service: its instances and their checks.
 
-import { FormButton, field } from "../../components/form.js";
 import { badge, breadcrumbs, Card, emptyState, pageHeader, whenLoaded } from "../../components/layout.js";
+import { LongText } from "../../components/long-text.js";
 import { pager, table } from "../../components/table.js";
-import { showBytes, showText } from "../../components/text.js";
+import { showBytes } from "../../components/text.js";
 import { call } from "../../lib/api.js";
-import { prefixRange, toText } from "../../lib/bytes.js";
+import { fromText, prefixRange, toText } from "../../lib/bytes.js";
 import { capitalize } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePermissions } from "../../lib/permissions.js";
 import { useQuery } from "../../lib/query.js";
 import { link } from "../../lib/router.js";
+import { useState } from "../../vendor/hooks.js";
 import { DeregisterButton } from "./deregister.js";
-import { filterBar, isFiltered, loadMatches, noMatch, TONES } from "./filter.js";
+import { filterBar, isFiltered, loadMatches, noMatch, StaleNotice, TONES } from "./filter.js";
+import {
+  isNodeInMaintenance,
+  MaintenanceButton,
+  MaintenanceDialog,
+  NODE_MAINTENANCE_CHECK,
+  NODES,
+} from "./maintenance.js";
 
 /** A permission on this prefix applies to every service. */
 const ALL_SERVICES = "*/";
+/** A name or an address of this length fits on one line of a phone. */
+const MAX_UNBROKEN_LENGTH = 32;
+
+/** @param {string} text */
+const longText = (text) => html`<${LongText} bytes=${fromText(text)} />`;
+
+/** @param {string} text */
+const unbroken = (text) => html`<span class=${text.length <= MAX_UNBROKEN_LENGTH && "nowrap"}>${longText(text)}</span>`;
 
 /** @param {ServiceInstance} instance */
 const addressOf = ({ host, port = 0 }) => `${host.includes(":") ? `[${host}]` : host}:${port}`;
@@ -51,19 +67,24 @@ export function ServicePage({ params }) {
   const { name = "" } = params;
   const query = useQuery(name, () => loadInstances(params), { poll: true });
   const prefix = `${name.replace(/[%/@]/g, encodeURIComponent)}/`;
-  const mayChange = [prefix, ALL_SERVICES].map(prefixRange).some(usePermissions().mayWrite);
+  const { mayWrite } = usePermissions();
+  const mayChange = [prefix, ALL_SERVICES].map(prefixRange).some(mayWrite);
+  const [inDialog, setInDialog] = useState(/** @type {ServiceInstance | null} */ (null));
   const none = emptyState("services", "No instances", "They were deregistered, or the service never had any.");
 
   /** @param {ServiceInstance} instance */
+  const offersMaintenance = (instance) =>
+    isNodeInMaintenance(instance) ? mayWrite(prefixRange(`${NODES}/`)) : instance.managed || instance.absence;
+  /** @param {ServiceInstance} instance */
   const actions = (instance) => html`
     <div class="actions">
-      ${(instance.managed || instance.absence) && maintenanceButton(instance, query.reload)}
+      ${offersMaintenance(instance) && html`<${MaintenanceButton} instance=${instance} onOpen=${() => setInDialog(instance)} />`}
       ${!instance.absence && html`<${DeregisterButton} instance=${instance} onDone=${query.reload} />`}
     </div>`;
   /** @type {import("../../components/table.js").Column<ServiceInstance>[]} */
   const columns = [
     { title: "Instance", cell: identity },
-    { title: "Health", cell: (instance) => stateBadge(stateOf(instance)) },
+    { title: "Health", kind: "wide", cell: healthCell },
     { title: "Checks", kind: "wide", cell: checkList },
     { title: "Tags", kind: "wide", cell: tagList },
   ];
@@ -73,55 +94,60 @@ export function ServicePage({ params }) {
 
   return html`
     ${pageHeader(showBytes(name), breadcrumbs([{ label: "All services", href: link("services") }]))}
+    <${StaleNotice} />
     <${Card}>
       ${filterBar("service", params, "Search IDs, addresses and tags")}
       ${whenLoaded(query, ({ rows, next }) => [
         rows.length > 0 ? instanceTable(rows) : isFiltered(params) ? noMatch(next) : none,
         pager("service", params, next),
       ])}
-    <//>`;
+    <//>
+    ${inDialog && html`<${MaintenanceDialog} instance=${inDialog} onDone=${query.reload} onClose=${() => setInDialog(null)} />`}`;
 }
 
 /** @param {ServiceInstance} instance */
 function identity(instance) {
   const { id, node, zone } = instance;
   const address = addressOf(instance);
-  const details = [address !== id && address, node, zone].filter(Boolean).join(" · ");
-  return html`<strong>${showText(id)}</strong><div class="muted small">${showText(details)}</div>`;
+  const details = [address === id ? "" : address, node ?? "", zone ?? ""].filter(Boolean);
+  return html`
+    <strong>${unbroken(id)}</strong>
+    <div class="muted small">${details.map((text, index) => [index > 0 && " · ", unbroken(text)])}</div>`;
 }
 
-/** @param {InstanceState} state */
-const stateBadge = (state) => badge(TONES[state], capitalize(state.toLowerCase()));
+/** @param {ServiceInstance} instance */
+function healthCell(instance) {
+  const { health, weight, warning_weight } = instance;
+  const state = stateOf(instance);
+  const hasZeroWeight = (health === "PASSING" && weight === 0) || (health === "WARNING" && warning_weight === 0);
+  return html`
+    ${badge(TONES[state], capitalize(state.toLowerCase()))}
+    ${hasZeroWeight && html`<div class="muted small">Weight 0: no traffic</div>`}`;
+}
 
 /** @param {ServiceInstance} instance */
 function checkList(instance) {
-  const { checks, managed, maintenance_reason } = instance;
-  // The process that wrote a plain record may run checks of its own.
-  const none = managed ? "None" : "None reported";
+  const { checks = [], managed, maintenance_reason } = instance;
+  const ofNode = checks.find(({ id }) => id === NODE_MAINTENANCE_CHECK);
+  const rows = checks
+    .filter((check) => check !== ofNode)
+    .map(({ id, name, status, output = "" }) => {
+      const label = name ? `${name}${id.startsWith("node:") ? " (node)" : ""}` : id;
+      return html`
+      <div>${longText(label)}: ${stateOf(instance, status).toLowerCase()}</div>
+      <div class="muted small">${longText(output)}</div>`;
+    });
+  const none = managed ? "No checks of its own" : "Unknown: the client that wrote the record may run its own";
+  // An instance that has no reason of its own is listed with that of its node.
+  const ownReason = maintenance_reason !== ofNode?.output && maintenance_reason;
   return html`
-    ${!checks && html`<span class="muted">${none}</span>`}
-    ${checks?.map(
-      ({ id, name, status, output = "" }) => html`
-      <div>${showText(name ?? id)}: ${stateOf(instance, status).toLowerCase()}</div>
-      <div class="muted small">${showText(output)}</div>`,
-    )}
-    ${maintenance_reason && html`<div class="muted small">Maintenance: ${showText(maintenance_reason)}</div>`}`;
+    ${rows.length > 0 ? rows : html`<span class="muted">${none}</span>`}
+    ${ownReason && html`<div class="muted small">Maintenance: ${longText(ownReason)}</div>`}
+    ${ofNode && html`<div>Its node is in maintenance</div><div class="muted small">${longText(ofNode.output ?? "")}</div>`}`;
 }
 
 /** @param {ServiceInstance} instance */
 function tagList(instance) {
-  const badges = labelsOf(instance).map((label) => badge("neutral", showText(label)));
+  const badges = labelsOf(instance).map((label) => badge("neutral", unbroken(label)));
   return badges.length > 0 && html`<div class="badges">${badges}</div>`;
-}
-
-/** @type {(instance: ServiceInstance, reload: () => void) => Content} */
-function maintenanceButton({ service, id, node, health }, reload) {
-  const enable = health !== "MAINTENANCE";
-  /** @param {import("../../components/form.js").Fields} fields */
-  const submit = ({ reason }) => call("SetMaintenance", { service, id, node, enable, reason }).then(reload);
-  return html`
-    <${FormButton} action=${enable ? "Start maintenance" : "End maintenance"} onSubmit=${submit}>
-      <p><code>${showText(id)}</code> ${enable ? "will receive no traffic." : "will receive traffic if its checks pass."}</p>
-      ${enable && field("Reason (optional)", "reason", { required: false })}
-    <//>`;
 }

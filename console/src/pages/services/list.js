@@ -11,7 +11,7 @@ import { count, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { useQuery } from "../../lib/query.js";
 import { link } from "../../lib/router.js";
-import { filterBar, isFiltered, loadMatches, noMatch, TONES } from "./filter.js";
+import { filterBar, isFiltered, loadMatches, noMatch, StaleNotice, TONES } from "./filter.js";
 
 /** @param {ServiceSummary} service */
 function healthCounts({ passing = 0, warning = 0, starting = 0, critical = 0, maintenance = 0 }) {
@@ -46,7 +46,8 @@ export function ServicesPage({ params }) {
       )
     : emptyState("services", "No services that you may read", "Others may exist. Ask an administrator for access.");
   return html`
-    ${pageHeader("Services", "Passing and warning instances receive traffic.")}
+    ${pageHeader("Services", "Passing and warning instances are healthy. They get traffic unless their weight is 0.")}
+    <${StaleNotice} />
     <${Card}>
       ${filterBar("services", params, "Search service names")}
       ${whenLoaded(query, ({ rows, next }) => [
@@ -68,7 +69,7 @@ function serviceTable(services, params) {
     return {
       name,
       href: link("service", { name: fromText(name), health: params.health }),
-      serving: passing + warning,
+      healthy: passing + warning,
       total,
       shares,
       badges,
@@ -81,9 +82,9 @@ function serviceTable(services, params) {
     },
     { title: "Health", kind: "wide", cell: (row) => html`<div class="badges">${row.badges}</div>` },
     {
-      title: "Receiving traffic",
+      title: "Healthy instances",
       kind: "wide",
-      cell: (row) => html`${count(row.serving)} of ${plural(row.total, "instance")}${meter(...row.shares)}`,
+      cell: (row) => html`${count(row.healthy)} of ${plural(row.total, "instance")}${meter(...row.shares)}`,
     },
   ]);
 }
