@@ -250,7 +250,11 @@ interface Responses {
   };
   Activity: { seconds?: number; prefixes?: Load[]; clients?: Load[]; total: Load };
   Range: { header: Header; kvs?: KeyValue[]; count?: Int64 };
-  Txn: { succeeded?: boolean; responses?: { response_range?: { kvs?: KeyValue[] } }[] };
+  Txn: {
+    header: Header;
+    succeeded?: boolean;
+    responses?: { response_range?: { kvs?: KeyValue[] }; response_delete_range?: { deleted?: Int64 } }[];
+  };
   ListServices: { services?: ServiceSummary[]; next_page_token?: string };
   ListInstances: { instances?: ServiceInstance[]; next_page_token?: string };
   Znodes: {

@@ -7,6 +7,8 @@ import {
   invisibleCharacters,
   jsonError,
   LINE_ENDS,
+  lineEndsOf,
+  MAX_TEXT_LENGTH,
   startsLikeJson,
   toEditable,
 } from "../lib/editable.js";
@@ -17,10 +19,12 @@ import { useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
 import { Diff } from "./diff.js";
 import { Dialog, Form, formatSwitch } from "./form.js";
 import { badge, Card, errorNotice, notice } from "./layout.js";
+import { ValueCard } from "./value.js";
 
-/** A larger text area would freeze the page. The member's own limit is usually lower. */
+/** The member's own limit is usually lower. */
 const MAX_UPLOAD_BYTES = 10_000_000;
 const MAX_LISTED_CHARACTERS = 5;
+const TOO_LARGE = "This value is too large to edit here. Download it below, change the file, upload it, and save.";
 
 /**
  * @typedef {import("../lib/editable.js").Editable} Editable
@@ -86,20 +90,24 @@ export function Editor({ href, name, original, inputs, write, onSaved, onCancel 
   const remember = ({ target }) => target.type !== "password" && setFields({ ...fields, [target.name]: target.value });
 
   const tools = useTools(editable, setEditable, replace, json);
+  const isFile = editable.format === "File";
+  const textArea = html`
+    <${ValueField} editable=${editable} onChange=${setEditable} rows=${conflict ? 6 : 12}
+      focused=${Boolean(original)} readOnly=${isSaving} />`;
   return html`
     ${conflict && conflictView(stored, conflict)}
     <${Card} title="Draft" actions=${tools.buttons}>
       <${Form} action="Save" onSubmit=${save} onCancel=${cancel}>
         ${errorNotice(tools.error)}
         <div class="fields" onInput=${remember}>${inputs?.(fields, Boolean(conflict && !conflict.theirs))}</div>
-        <${ValueField} editable=${editable} onChange=${setEditable} rows=${conflict ? 6 : 12}
-          focused=${Boolean(original)} readOnly=${isSaving} />
+        ${isFile ? notice("neutral", TOO_LARGE) : textArea}
         ${statusLine(editable, setEditable, value, json)}
         ${wasRejectedAsJson && json?.error && notice("bad", `Not saved: the draft is not valid JSON. ${json.error}.`)}
         ${wasRejectedAsJson && json?.error && checkbox("not_json", "Save it although it is not JSON")}
         ${conflict && checkbox("reviewed", conflict.confirmation, conflict.theirs?.revision)}
       <//>
     <//>
+    ${isFile && html`<${ValueCard} value=${editable.source} name=${name} />`}
     ${dialog}`;
 }
 
@@ -116,11 +124,16 @@ function valueIfValid(editable) {
  * Returns undefined unless the draft seems meant to be JSON.
  * @type {(editable: Editable, stored: Bytes, name: string) => {error?: string} | undefined}
  */
-function useJsonCheck({ format, text }, stored, name) {
+function useJsonCheck({ format, text: typed, source }, stored, name) {
+  const fileText = useMemo(
+    () => (format === "File" ? toText(source)?.replace(/^\ufeff/, "") : undefined),
+    [format, source],
+  );
+  const text = fileText ?? typed;
   const wasJson = useMemo(() => indentJson(stored) !== undefined, [stored]);
   const error = useMemo(() => jsonError(text), [text]);
   const isMeant = wasJson || name.endsWith(".json") || startsLikeJson(text) || (!error && /^\s*\[/.test(text));
-  return format === "Text" && isMeant ? { error } : undefined;
+  return (format === "Text" || fileText) && isMeant ? { error } : undefined;
 }
 
 function useDiscardDialog() {
@@ -163,12 +176,15 @@ function useTools(editable, onChange, onUpload, json) {
   /** @param {string} format */
   const convert = (format) => {
     const converted = toEditable(fromEditable(editable), format);
+    if (converted.format === "File") throw new Error(`This value is too large to edit as ${format.toLowerCase()}.`);
     if (converted.format !== format) throw new Error("This value is not UTF-8, so it can be edited only as hex.");
     onChange(converted);
   };
   const indent = () => {
     if (json?.error) throw new Error(`The draft is not valid JSON. ${json.error}.`);
     const indented = indentJson(fromText(editable.text));
+    if (indented && indented.length > MAX_TEXT_LENGTH)
+      throw new Error("The formatted value would be too large to edit here.");
     if (indented) onChange({ ...editable, text: toText(indented) + (editable.text.endsWith("\n") ? "\n" : "") });
   };
   const upload = async () => {
@@ -181,11 +197,12 @@ function useTools(editable, onChange, onUpload, json) {
     onUpload(toEditable(fromArray(new Uint8Array(await file.arrayBuffer()))));
   };
 
+  const hasTextArea = editable.format !== "File";
   const buttons = html`
-    ${json && html`<button onClick=${() => run(indent)}>Format JSON</button>`}
+    ${hasTextArea && json && html`<button onClick=${() => run(indent)}>Format JSON</button>`}
     <button onClick=${() => picker.current?.click()}>Upload</button>
     <input ref=${picker} type="file" hidden onChange=${() => run(upload)} />
-    ${formatSwitch(["Text", "Hex"], editable.format, (format) => run(() => convert(format)))}`;
+    ${hasTextArea && formatSwitch(["Text", "Hex"], editable.format, (format) => run(() => convert(format)))}`;
   return { buttons, error };
 }
 
@@ -212,7 +229,8 @@ function statusLine(editable, onChange, value, json) {
     invisible.slice(0, MAX_LISTED_CHARACTERS).join(", ") + (invisible.length > MAX_LISTED_CHARACTERS ? ", …" : "");
   /** @param {{currentTarget: HTMLSelectElement}} event */
   const choose = (event) => onChange({ ...editable, lineEnds: event.currentTarget.value });
-  const choices = [...new Set([...Object.keys(LINE_ENDS), editable.lineEnds])];
+  const isText = editable.format === "Text";
+  const choices = [...new Set([...Object.keys(LINE_ENDS), isText ? lineEndsOf(editable.source) : "LF"])];
   const lineEnds = html`
     <label>
       Line ends
@@ -224,7 +242,7 @@ function statusLine(editable, onChange, value, json) {
       ${json && (json.error ? badge("bad", "Invalid JSON") : badge("good", "Valid JSON"))}
       ${editable.hasBom && badge("neutral", "Byte order mark")}
       ${listed && badge("neutral", `Invisible: ${listed}`)}
-      ${editable.format === "Text" && lineEnds}
+      ${isText && lineEnds}
     </div>`;
 }
 

@@ -4,7 +4,7 @@ import { useCluster } from "../lib/cluster.js";
 import { html } from "../lib/html.js";
 import { useAction } from "../lib/query.js";
 import { useLayoutEffect, useRef, useState } from "../vendor/hooks.js";
-import { errorNotice } from "./layout.js";
+import { errorNotice, notice, whenLoaded } from "./layout.js";
 
 /** @typedef {Record<string, string>} Fields */
 
@@ -48,16 +48,31 @@ export const formatSwitch = (formats, current, choose) => html`
 /** @param {FormProps} props */
 export function Form({ action, onSubmit, onCancel, danger, children }) {
   const { busy, error, run } = useAction();
+  const [wasCancelRefused, setCancelRefused] = useState(false);
+  const submit = withFields((fields) => {
+    setCancelRefused(false);
+    run(() => onSubmit(fields));
+  });
+  const cancel = () => (busy ? setCancelRefused(true) : onCancel?.());
   return html`
-    <form class="form" onSubmit=${withFields((fields) => run(() => onSubmit(fields)))}>
+    <form class="form" data-sending=${busy} onSubmit=${submit}>
       ${children}
       ${errorNotice(error)}
+      ${busy && wasCancelRefused && notice("warning", "The request has been sent, so it cannot be cancelled. Waiting for the response.")}
       <div class="actions">
-        ${onCancel && html`<button type="button" onClick=${onCancel}>Cancel</button>`}
+        ${onCancel && html`<button type="button" onClick=${cancel}>Cancel</button>`}
         <button class="primary ${danger ? "danger" : ""}" aria-disabled=${busy}>${action}</button>
       </div>
     </form>`;
 }
+
+/**
+ * Shows a dialog's form once its data has loaded. Until then, the user can still cancel.
+ * @type {<T>(query: import("../lib/query.js").Query<T>, onCancel: () => void, show: (data: T) => Content) => Content}
+ */
+export const whenFormLoaded = (query, onCancel, show) => html`
+  ${whenLoaded(query, show)}
+  ${query.data === undefined && html`<div class="form"><div class="actions"><button onClick=${onCancel}>Cancel</button></div></div>`}`;
 
 /** @param {{title: string, onClose: () => void, children: Content}} props */
 export function Dialog({ title, onClose, children }) {
@@ -67,7 +82,14 @@ export function Dialog({ title, onClose, children }) {
     dialog.current?.showModal();
     return () => queueMicrotask(() => opener instanceof HTMLElement && opener.focus());
   }, []);
-  return html`<dialog ref=${dialog} aria-label=${title} onClose=${onClose}><h2>${title}</h2>${children}</dialog>`;
+  // Closing would look like cancelling the request. Browsers let a page refuse only one `cancel` event in a row.
+  const stayWhileSending = (/** @type {Event} */ event) =>
+    dialog.current?.querySelector("[data-sending]") && event.preventDefault();
+  const onKeyDown = (/** @type {KeyboardEvent} */ event) => event.key === "Escape" && stayWhileSending(event);
+  return html`
+    <dialog ref=${dialog} aria-label=${title} onClose=${onClose} onCancel=${stayWhileSending} onKeyDown=${onKeyDown}>
+      <h2>${title}</h2>${children}
+    </dialog>`;
 }
 
 /**

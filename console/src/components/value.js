@@ -9,7 +9,7 @@ import { Card } from "./layout.js";
 import { withEscapes } from "./text.js";
 
 /** More is rendered only on request. */
-export const RENDERED_BYTES = 64 << 10;
+const RENDERED_BYTES = 64 << 10;
 
 /** @param {{value: Bytes, name: Bytes}} props `name` is the key or path. */
 export function ValueCard({ value, name }) {

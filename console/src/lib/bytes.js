@@ -20,7 +20,12 @@ export const toBase64 = (bytes) => btoa(bytes);
 export const fromArray = (array) => Array.from(array, (byte) => String.fromCharCode(byte)).join("");
 
 /** @param {Bytes} bytes */
-export const toArray = (bytes) => Uint8Array.from(bytes, (byte) => byte.charCodeAt(0));
+export function toArray(bytes) {
+  // `Uint8Array.from` is many times slower, which matters for large values.
+  const array = new Uint8Array(bytes.length);
+  for (let index = 0; index < bytes.length; index++) array[index] = bytes.charCodeAt(index);
+  return array;
+}
 
 /** @type {(text: string) => Bytes} */
 export const fromText = (text) => fromArray(new TextEncoder().encode(text));
@@ -72,7 +77,7 @@ export function segments(bytes, kind = "name") {
   /** @type {{text: string, escaped: boolean}[]} */
   const parts = [];
   for (const { 0: unit, index } of bytes.matchAll(UNITS)) {
-    const decoded = toText(unit);
+    const decoded = unit < "\x80" ? unit : toText(unit);
     const escaped = decoded === undefined || needsEscape(decoded, index, index + unit.length);
     const text = escaped ? escapeUnit(unit, decoded) : decoded;
     const last = parts.at(-1);

@@ -5,10 +5,10 @@ import { fromHex, fromText, toHex, toText } from "./bytes.js";
 
 /**
  * @typedef {object} Editable
- * @property {string} format "Text" or "Hex".
+ * @property {string} format "Text", "Hex", or "File" for a value that is too large for a text area.
  * @property {string} text The contents of the text area.
  * @property {string} lineEnds A name in `LINE_ENDS`, or "Mixed" to keep the end of each line of `source`.
- * @property {string} source The text before editing, with its line ends.
+ * @property {string} source The text before editing, with its line ends. For a "File", the value.
  * @property {boolean} hasBom
  */
 
@@ -18,6 +18,8 @@ const LINE_END = /\r\n?|\n/g;
 const BOM = "\ufeff";
 const CONTROL = /(?![\t\n\r])\p{Cc}/u;
 const MAX_EDITS = 1000;
+/** A browser takes seconds to lay out a much longer text area, and lags at each keystroke. */
+export const MAX_TEXT_LENGTH = 128 << 10;
 
 /**
  * Without a `format`, values with control characters open as hex. Invalid UTF-8 always does.
@@ -25,24 +27,31 @@ const MAX_EDITS = 1000;
  */
 export function toEditable(value, format) {
   const decoded = toText(value);
-  if (decoded === undefined || format === "Hex" || (!format && CONTROL.test(decoded)))
-    return { format: "Hex", text: toHex(value), lineEnds: "LF", source: "", hasBom: false };
+  const isHex = decoded === undefined || format === "Hex" || (!format && CONTROL.test(decoded));
+  if ((isHex ? 3 * value.length : decoded.length) > MAX_TEXT_LENGTH)
+    return { format: "File", text: "", lineEnds: "LF", source: value, hasBom: false };
+  if (isHex) return { format: "Hex", text: toHex(value), lineEnds: "LF", source: "", hasBom: false };
 
   const hasBom = decoded.startsWith(BOM);
   const source = hasBom ? decoded.slice(1) : decoded;
-  const ends = new Set(source.match(LINE_END));
-  const [name = "LF"] = Object.keys(LINE_ENDS).filter((name) => ends.has(LINE_ENDS[name]));
   return {
     format: "Text",
     text: source.replace(LINE_END, "\n"),
-    lineEnds: ends.size > 1 ? "Mixed" : name,
+    lineEnds: lineEndsOf(source),
     source,
     hasBom,
   };
 }
 
+/** @param {string} source */
+export function lineEndsOf(source) {
+  const ends = new Set(source.match(LINE_END));
+  return ends.size > 1 ? "Mixed" : (Object.keys(LINE_ENDS).find((name) => ends.has(LINE_ENDS[name])) ?? "LF");
+}
+
 /** @param {Editable} editable */
 export function fromEditable({ format, text, lineEnds, source, hasBom }) {
+  if (format === "File") return source;
   if (format === "Hex") return fromHex(text);
   const restored = lineEnds === "Mixed" ? restoreLineEnds(text, source) : text.replaceAll("\n", LINE_ENDS[lineEnds]);
   return fromText(hasBom ? BOM + restored : restored);

@@ -1,31 +1,68 @@
 // Lists the deleted keys under a prefix that can still be restored.
 
 import { icon } from "../../components/icon.js";
-import { Card, emptyState, whenLoaded } from "../../components/layout.js";
+import { Card, emptyState, notice, whenLoaded } from "../../components/layout.js";
 import { pager, table } from "../../components/table.js";
 import { showBytes } from "../../components/text.js";
+import { call } from "../../lib/api.js";
 import { fromBase64, toBase64 } from "../../lib/bytes.js";
 import { html } from "../../lib/html.js";
-import { useCall } from "../../lib/query.js";
+import { useQuery } from "../../lib/query.js";
 import { link } from "../../lib/router.js";
+import { matchesSearch, noMatchSoFar, SearchBar } from "./search.js";
+import { undoAdvice } from "./undo.js";
+
+const PAGE_ENTRIES = 100;
+/** A page makes at most this many calls, each of which returns up to 100 keys. */
+const MAX_CALLS = 100;
+
+/** @typedef {{key: Bytes, revision: Int64}} Deletion */
+
+/** @param {Params} params */
+async function loadPage({ prefix = "", search = "", from = "" }) {
+  /** @type {Deletion[]} */
+  const deletions = [];
+  let next = from;
+  for (let calls = 0; calls < MAX_CALLS && deletions.length < PAGE_ENTRIES; calls++) {
+    const page = await call("ListDeletions", { prefix: toBase64(prefix), from: toBase64(next) });
+    const found = (page.deletions ?? []).map(({ key, revision }) => ({ key: fromBase64(key), revision }));
+    deletions.push(...found.filter(({ key }) => matchesSearch(key, prefix, search)));
+    next = fromBase64(page.next);
+    // A call that is not full has examined many existing keys, which is too slow to repeat unasked.
+    if (!next || (!search && found.length < PAGE_ENTRIES)) break;
+  }
+  return { deletions, next };
+}
 
 /** @param {{params: Params}} props */
 export function DeletedKeys({ params }) {
-  const { prefix = "", separator, from = "" } = params;
-  const query = useCall("ListDeletions", { prefix: toBase64(prefix), from: toBase64(from) });
-  /** @param {Bytes} key */
-  const name = (key) =>
+  const { prefix = "", separator, search, from } = params;
+  const query = useQuery(JSON.stringify(params), () => loadPage(params));
+  /** @param {Deletion} deletion */
+  const name = ({ key }) =>
     html`<a class="entry mono" href=${link("key", { key, separator })}>${icon("file")}${showBytes(key.slice(prefix.length) || key)}</a>`;
-  /** @param {Responses["ListDeletions"]} page */
-  const show = ({ deletions, next }) => {
+  /** @param {Bytes} next */
+  const nothing = (next) => {
+    if (search && next) return noMatchSoFar(next);
+    const title = search ? "No matching deleted keys" : "No deleted keys";
     const hint = "A deleted key that you may read is listed until its deletion is compacted.";
-    const rows = deletions
-      ? table(deletions, ({ key }) => key, [
-          { title: "Name", cell: ({ key }) => name(fromBase64(key)) },
-          { title: "Deleted at revision", kind: "number", cell: ({ revision }) => revision },
-        ])
-      : emptyState("keys", next || from ? "No deleted keys on this page" : "No deleted keys", hint);
-    return [rows, pager("keys", params, fromBase64(next), deletions && "Open a key to see its last value.")];
+    return emptyState("keys", next || from ? `${title} on this page` : title, hint);
   };
-  return html`<${Card}>${whenLoaded(query, show)}<//>`;
+  /** @param {{deletions: Deletion[], next: Bytes}} page */
+  const show = ({ deletions, next }) => {
+    if (deletions.length === 0) return [nothing(next), pager("keys", params, next)];
+    const latest = deletions.map(({ revision }) => revision).reduce((a, b) => (BigInt(a) > BigInt(b) ? a : b));
+    return [
+      notice(
+        "neutral",
+        html`The latest deletion on this page was at revision ${latest}. ${undoAdvice(prefix, latest)}`,
+      ),
+      table(deletions, ({ key }) => key, [
+        { title: "Name", cell: name },
+        { title: "Deleted at revision", kind: "number", cell: ({ revision }) => revision },
+      ]),
+      pager("keys", params, next, "Open a key to see its last value, or to restore only that key."),
+    ];
+  };
+  return html`<${Card}><${SearchBar} params=${params} reload=${query.reload} />${whenLoaded(query, show)}<//>`;
 }

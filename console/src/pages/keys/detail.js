@@ -1,7 +1,8 @@
 // One key: its value, history and live tail.
 
 import { facts, notice, pageHeader, viewTabs, whenLoaded } from "../../components/layout.js";
-import { leaseLink, showBytes } from "../../components/text.js";
+import { LongText } from "../../components/long-text.js";
+import { leaseLink } from "../../components/text.js";
 import { ValueCard } from "../../components/value.js";
 import { fromBase64, toBase64 } from "../../lib/bytes.js";
 import { findDraft } from "../../lib/drafts.js";
@@ -32,7 +33,7 @@ export function KeyPage({ params }) {
 
 /** @type {(params: Params, actions?: Content) => Content} */
 const heading = ({ key = "", separator }, actions) => html`
-  ${pageHeader(showBytes(key), keyBreadcrumbs(directoriesOf(key, separator), separator), actions)}
+  ${pageHeader(html`<${LongText} bytes=${key} />`, keyBreadcrumbs(directoriesOf(key, separator), separator), actions)}
   ${internalKeyWarning(key)}`;
 
 /** @param {Params} params */

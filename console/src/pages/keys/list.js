@@ -1,22 +1,22 @@
 // Browses and searches the keys under a prefix.
 
-import { withFields } from "../../components/form.js";
 import { icon } from "../../components/icon.js";
-import { badge, Card, command, emptyState, pageHeader, viewTabs, whenLoaded } from "../../components/layout.js";
+import { badge, Card, command, emptyState, notice, pageHeader, viewTabs, whenLoaded } from "../../components/layout.js";
 import { pager, table } from "../../components/table.js";
 import { showBytes, valuePreview } from "../../components/text.js";
 import { call } from "../../lib/api.js";
-import { fromBase64, fromText, prefixRange, toBase64, toText } from "../../lib/bytes.js";
+import { fromBase64, prefixRange, toBase64 } from "../../lib/bytes.js";
 import { count, plural, size } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { usePermissions } from "../../lib/permissions.js";
 import { useQuery } from "../../lib/query.js";
 import { link, navigate } from "../../lib/router.js";
-import { useLayoutEffect, useRef } from "../../vendor/hooks.js";
 import { deletePrefixButton } from "./delete.js";
 import { DeletedKeys } from "./deleted.js";
 import { DEFAULT_SEPARATOR, directoriesOf, keyBreadcrumbs } from "./path.js";
+import { matchesSearch, noMatchSoFar, SearchBar, searchAfterPrefix } from "./search.js";
 import { LiveTail } from "./tail.js";
+import { undoAdvice } from "./undo.js";
 
 const PAGE_ENTRIES = 100;
 /** A page of search results makes at most this many calls, each of which examines up to 50,000 keys. */
@@ -28,33 +28,48 @@ export function KeysPage({ params }) {
   const parent = directoriesOf(prefix.slice(0, -1), separator).at(-1);
   const range = prefixRange(prefix);
   const { mayRead, mayWrite, mayCreateIn } = usePermissions();
+  /** @param {Int64} [revision] */
+  const showDeletion = (revision) =>
+    navigate(
+      "keys",
+      revision ? { prefix: parent, separator, deleted: prefix, revision } : { prefix, separator, view: "deleted" },
+    );
   const actions = html`
-    ${prefix && !view && mayRead(range) && mayWrite(range) && deletePrefixButton(prefix, () => navigate("keys", { prefix: parent, separator }))}
+    ${prefix && !view && mayRead(range) && mayWrite(range) && deletePrefixButton(prefix, showDeletion)}
     ${mayCreateIn(range) && html`<a class="button primary" href=${link("new-key", { prefix, separator })}>New key</a>`}`;
   const views = { Browse: undefined, Deleted: "deleted", ...(mayRead(range) && { "Live tail": "tail" }) };
   const List = view === "deleted" ? DeletedKeys : KeyList;
   const path = prefix && keyBreadcrumbs([...directoriesOf(prefix.slice(0, -1), separator), prefix], separator);
   return html`
     ${pageHeader("Keys", path || "All keys that you may read.", actions)}
+    ${deletionNotice(params)}
     ${viewTabs("keys", { prefix, separator, view }, views)}
     ${view === "tail" ? html`<${LiveTail} range=${range} />` : html`<${List} params=${params} />`}`;
 }
+
+/** @param {Params} params */
+const deletionNotice = ({ deleted, revision = "" }) =>
+  deleted &&
+  /^\d+$/.test(revision) &&
+  notice("accent", html`The prefix <code>${showBytes(deleted)}</code> was deleted. ${undoAdvice(deleted, revision)}`);
 
 /** @param {Params} params */
 async function loadPage({ prefix = "", separator = DEFAULT_SEPARATOR, search = "", from = "" }) {
   const request = {
     prefix: toBase64(prefix),
     separator: search ? "" : toBase64(separator),
-    contains: toBase64(search),
+    contains: toBase64(searchAfterPrefix(prefix, search)),
     limit: PAGE_ENTRIES,
   };
+  /** @param {Responses["ListKeys"]} page */
+  const matches = ({ entries = [] }) => entries.filter(({ key }) => matchesSearch(fromBase64(key), prefix, search));
   let page = await call("ListKeys", { ...request, from: toBase64(from) });
   let examined = Number(page.examined ?? 0);
-  for (let calls = 1; calls < SEARCH_CALLS && page.next && !page.entries; calls++) {
+  for (let calls = 1; calls < SEARCH_CALLS && page.next && matches(page).length === 0; calls++) {
     page = await call("ListKeys", { ...request, from: page.next });
     examined += Number(page.examined ?? 0);
   }
-  return { entries: page.entries ?? [], next: fromBase64(page.next), total: page.total, examined };
+  return { entries: matches(page), next: fromBase64(page.next), total: page.total, examined };
 }
 
 /** @param {{params: Params}} props */
@@ -73,39 +88,6 @@ function KeyList({ params }) {
         ];
       })}
     <//>`;
-}
-
-/** @param {{params: Params, reload: () => void}} props */
-function SearchBar({ params: { prefix, search = "", separator = DEFAULT_SEPARATOR }, reload }) {
-  const input = useRef(/** @type {HTMLInputElement | null} */ (null));
-  useLayoutEffect(() => {
-    /** @param {KeyboardEvent} event */
-    const focusOnSlash = (event) => {
-      if (event.key !== "/" || event.target instanceof HTMLInputElement) return;
-      event.preventDefault();
-      input.current?.select();
-    };
-    addEventListener("keydown", focusOnSlash);
-    return () => removeEventListener("keydown", focusOnSlash);
-  }, []);
-  const submit = withFields((fields) =>
-    navigate("keys", {
-      prefix,
-      search: fromText(fields.search) || undefined,
-      separator: fields.separator === DEFAULT_SEPARATOR ? undefined : fromText(fields.separator),
-    }),
-  );
-  return html`
-    <form class="toolbar" role="search" onSubmit=${submit}>
-      <div class="search">
-        ${icon("search")}
-        <input ref=${input} type="search" name="search" defaultValue=${toText(search)}
-          aria-label="Search key names" placeholder="Search key names (press /)" />
-      </div>
-      <label class="muted">Separator <input class="separator mono" name="separator" defaultValue=${toText(separator)} /></label>
-      <button>Search</button>
-      <button type="button" onClick=${reload}>Refresh</button>
-    </form>`;
 }
 
 /** @type {(entries: KeyEntry[], params: Params) => Content} */
@@ -138,8 +120,7 @@ function keyTable(entries, { prefix = "", separator }) {
 
 /** @type {(params: Params, next: Bytes) => Content} */
 function noKeys({ search }, next) {
-  if (next)
-    return emptyState("search", "No match so far", html`The next page continues the search at ${showBytes(next)}.`);
+  if (next) return noMatchSoFar(next);
   if (search)
     return emptyState("search", "No matching keys", "The search covers key names under this prefix, not values.");
   return emptyState(

@@ -1,8 +1,8 @@
 // Writes an earlier value of a key as its next version, after showing what that changes.
 
 import { Diff } from "../../components/diff.js";
-import { DialogButton, Form } from "../../components/form.js";
-import { notice, whenLoaded } from "../../components/layout.js";
+import { DialogButton, Form, whenFormLoaded } from "../../components/form.js";
+import { notice } from "../../components/layout.js";
 import { showBytes } from "../../components/text.js";
 import { fromBase64 } from "../../lib/bytes.js";
 import { html } from "../../lib/html.js";
@@ -26,8 +26,8 @@ export function RestoreButton(props) {
 function RestoreForm({ label, version, onRestored, close }) {
   const key = fromBase64(version.key);
   const value = fromBase64(version.value);
-  const query = useCall("Range", { key: version.key });
-  return whenLoaded(query, ({ kvs }) => {
+  const query = useCall("Range", { key: version.key, serializable: true });
+  return whenFormLoaded(query, close, ({ kvs }) => {
     const current = storedKey(kvs?.[0]);
     const submit = async () => {
       if (!(await compareAndSwap(key, value, current)).succeeded) {

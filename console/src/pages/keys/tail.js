@@ -3,134 +3,116 @@
 import { badge, Card, emptyState, notice } from "../../components/layout.js";
 import { table } from "../../components/table.js";
 import { keyLink, valuePreview } from "../../components/text.js";
-import { ApiError, Code, hasCode, messageOf, STALE_TOKEN, watch } from "../../lib/api.js";
-import { fromBase64 } from "../../lib/bytes.js";
-import { clockTime, count } from "../../lib/format.js";
+import { Code, hasCode, messageOf, STALE_TOKEN, watch } from "../../lib/api.js";
+import { useCluster } from "../../lib/cluster.js";
+import { clockTime, count, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { POLL_INTERVAL_MS } from "../../lib/query.js";
 import { useSession } from "../../lib/session.js";
-import { useEffect, useState } from "../../vendor/hooks.js";
+import { useEffect, useMemo, useState } from "../../vendor/hooks.js";
+import { logOf, MAX_ROWS } from "./event-log.js";
 
-const MAX_EVENTS = 1000;
-/** The tail stops if the member sends more than this in one second. */
-const MAX_BYTES_PER_SECOND = 8 << 20;
+/** The tail reads no faster than this. The member keeps the backlog in its history. */
+const MAX_BYTES_PER_MS = 8000;
 /** The size of an event's JSON, apart from its key and value. */
 const EVENT_OVERHEAD_BYTES = 100;
-/** A multiple of 4, so that the shortened text is still base64. */
-const PREVIEW_BASE64_LENGTH = 160;
+/** The tail counts as behind once it has had to wait this long for its rate limit. */
+const BEHIND_MS = 100;
 const RENDER_INTERVAL_MS = 250;
+const MAX_SILENCE_MS = 4 * POLL_INTERVAL_MS;
 
-/** @typedef {{id: number, time: number, deleted: boolean, key: Bytes, preview: Bytes, revision: Int64}} TailEvent */
+/**
+ * @typedef {import("./event-log.js").EventLog} EventLog
+ * @typedef {import("./event-log.js").Row} Row
+ * @typedef {"Connecting" | "Catching up" | "Live"} Progress
+ */
 
-/** The member no longer has the history before `revision`. It cannot tell whether the range changed in that part. */
-class CompactedError extends Error {
-  /** @param {Int64} revision */
-  constructor(revision) {
-    super(`The history before revision ${revision} was compacted, so changes may be missing`);
-    this.revision = revision;
-  }
-}
+/**
+ * Adds the changes of a range to the log until the watch fails.
+ * @type {(log: EventLog, range: KeyRange, signal: AbortSignal, report: (progress: Progress) => void) => Promise<void>}
+ */
+async function follow(log, range, signal, report) {
+  const request = { ...range, start_revision: String(log.nextRevision), progress_notify: true };
+  let readyAt = 0;
+  let waitedMs = 0;
+  let caughtUp = 0;
+  try {
+    for await (const response of watch(request, signal)) {
+      // The next connection asks for these changes again.
+      if (signal.aborted) return;
+      clearTimeout(caughtUp);
+      log.add(response);
 
-/** The latest events of a range, and the position from which to continue. */
-class EventLog {
-  /** @type {TailEvent[]} */
-  newestFirst = [];
-  received = 0;
-  /** 0 starts at the current revision. */
-  nextRevision = 0n;
-  rate = { since: 0, bytes: 0 };
-
-  /** @param {WatchResponse} response */
-  add({ header, created, canceled, cancel_reason, compact_revision, events = [] }) {
-    if (compact_revision) throw new CompactedError(compact_revision);
-    if (canceled) throw new ApiError(Code.unknown, cancel_reason ?? "The member cancelled the watch");
-    if (created && this.nextRevision === 0n) this.nextRevision = BigInt(header.revision) + 1n;
-    // A progress notification says that all changes up to its revision have been sent.
-    const isProgress = !created && events.length === 0;
-    if (isProgress && BigInt(header.revision) >= this.nextRevision) this.nextRevision = BigInt(header.revision) + 1n;
-
-    const time = Date.now();
-    if (time - this.rate.since > 1000) this.rate = { since: time, bytes: 0 };
-    const added = events.map(({ type, kv }) => {
-      this.nextRevision = BigInt(kv.mod_revision) + 1n;
-      this.rate.bytes += EVENT_OVERHEAD_BYTES + kv.key.length + (kv.value?.length ?? 0);
-      const preview = fromBase64(kv.value?.slice(0, PREVIEW_BASE64_LENGTH));
-      return {
-        id: this.received++,
-        time,
-        deleted: type === "DELETE",
-        key: fromBase64(kv.key),
-        preview,
-        revision: kv.mod_revision,
-      };
-    });
-    this.newestFirst = added.reverse().concat(this.newestFirst).slice(0, MAX_EVENTS);
-    if (this.rate.bytes > MAX_BYTES_PER_SECOND)
-      throw new Error("Changes arrive too fast to show; choose a longer prefix");
-  }
-
-  /**
-   * Chooses where to continue after a failed watch, and returns a sentence that tells the user.
-   * @param {unknown} error
-   */
-  prepareResume(error) {
-    if (error instanceof ApiError) return "Resuming continues where the tail stopped.";
-    if (error instanceof CompactedError) {
-      this.nextRevision = BigInt(error.revision);
-      return "Resuming continues at that revision.";
+      const sizes = (response.events ?? []).map(({ kv }) => kv.key.length + (kv.value?.length ?? 0));
+      const bytes = sizes.reduce((sum, size) => sum + size + EVENT_OVERHEAD_BYTES, 0);
+      // Unused time is saved up for one second, so that a short burst does not wait.
+      const now = performance.now();
+      if (readyAt < now - BEHIND_MS) waitedMs = 0;
+      readyAt = Math.max(readyAt, now - 1000) + bytes / MAX_BYTES_PER_MS;
+      waitedMs += Math.max(0, readyAt - now);
+      report(waitedMs > BEHIND_MS ? "Catching up" : "Live");
+      if (readyAt > now) await new Promise((resolve) => setTimeout(resolve, readyAt - now));
+      caughtUp = setTimeout(() => signal.aborted || report("Live"), 1000);
     }
-    // There was too much to show, and the same changes would stop the tail again.
-    this.nextRevision = 0n;
-    return "Resuming skips to the current revision.";
+  } finally {
+    clearTimeout(caughtUp);
   }
 }
 
 /** @param {{range: KeyRange}} props */
 export function LiveTail({ range }) {
-  const [log] = useState(() => new EventLog());
-  const [events, setEvents] = useState(log.newestFirst);
-  const [paused, setPaused] = useState(false);
-  const [live, setLive] = useState(false);
+  const [log] = useState(() => logOf(range));
+  const [rows, setRows] = useState(log.newestFirst);
+  const [paused, setPaused] = useState(log.isPaused);
+  const [progress, setProgress] = useState(/** @type {Progress} */ ("Connecting"));
   const [failure, setFailure] = useState("");
   // Over HTTP/1, all tabs share six connections, so a hidden tab must not hold one.
   const hidden = useHidden();
   const isLoginExpired = Boolean(useSession()?.expired);
+  const outage = useOutage(hidden);
   useEffect(() => {
-    setLive(false);
-    if (paused || hidden || isLoginExpired) return;
+    setProgress("Connecting");
+    setRows(log.newestFirst);
+    if (paused || failure || hidden || isLoginExpired) return;
     const connection = new AbortController();
-    const follow = async () => {
-      try {
-        const request = { ...range, start_revision: String(log.nextRevision), progress_notify: true };
-        for await (const response of watch(request, connection.signal)) {
-          log.add(response);
-          setLive(true);
-        }
-      } catch (error) {
+    const connect = () =>
+      follow(log, range, connection.signal, setProgress).catch((error) => {
         if (connection.signal.aborted) return;
-        setLive(false);
+        setProgress("Connecting");
         // The page's polling notices a stale token too, and asks for a login. This effect then runs again.
-        if (hasCode(error, Code.unavailable) || STALE_TOKEN.test(messageOf(error))) {
-          setTimeout(follow, POLL_INTERVAL_MS);
-          return;
-        }
-        setFailure(`${messageOf(error)}. ${log.prepareResume(error)}`);
-        setPaused(true);
-      }
-    };
-    setFailure("");
-    follow();
-    const timer = setInterval(() => setEvents(log.newestFirst), RENDER_INTERVAL_MS);
+        if (hasCode(error, Code.unavailable) || STALE_TOKEN.test(messageOf(error)))
+          setTimeout(connect, POLL_INTERVAL_MS);
+        else setFailure(`${explain(error)}. ${log.prepareResume(error)}`);
+      });
+    connect();
+    const timer = setInterval(() => setRows(log.newestFirst), RENDER_INTERVAL_MS);
     return () => {
       connection.abort();
       clearInterval(timer);
     };
-  }, [paused, hidden, isLoginExpired]);
-  const actions = html`
-    ${paused ? badge("neutral", "Paused") : live ? badge("good", "Live") : badge("warning", "Connecting")}
-    <button onClick=${() => setPaused(!paused)}>${paused ? "Resume" : "Pause"}</button>`;
-  return html`<${Card} title="Changes" actions=${actions}>${failure && notice("bad", failure)}${eventTable(events)}<//>`;
+  }, [paused, failure, hidden, isLoginExpired]);
+
+  const isHalted = paused || Boolean(failure);
+  const toggle = () => {
+    log.isPaused = !isHalted;
+    setPaused(log.isPaused);
+    setFailure("");
+  };
+  const status = () => {
+    if (failure || isLoginExpired) return badge("bad", "Stopped");
+    if (paused) return badge("neutral", "Paused");
+    return badge(!outage && progress === "Live" ? "good" : "warning", outage ?? progress);
+  };
+  const actions = html`${status()}<button onClick=${toggle}>${isHalted ? "Resume" : "Pause"}</button>`;
+  const list = useMemo(() => rowTable(rows), [rows]);
+  return html`<${Card} title="Changes" actions=${actions}>${failure && notice("bad", failure)}${list}<//>`;
 }
+
+/** @param {unknown} error */
+const explain = (error) =>
+  messageOf(error) === "Permission denied"
+    ? "The tail has stopped, because you do not have the permission to read these keys"
+    : messageOf(error);
 
 function useHidden() {
   const [hidden, setHidden] = useState(document.hidden);
@@ -142,15 +124,40 @@ function useHidden() {
   return hidden;
 }
 
-/** @param {TailEvent[]} events */
-function eventTable(events) {
-  if (events.length === 0)
-    return emptyState("load", "No changes yet", `The last ${count(MAX_EVENTS)} changes appear here, newest first.`);
-  return table(events, (event) => String(event.id), [
-    { title: "Key", cell: (event) => keyLink(event.key) },
-    { title: "Value", kind: "wide", cell: (event) => valuePreview(event.preview) },
-    { title: "Event", cell: (event) => (event.deleted ? badge("bad", "Delete") : badge("accent", "Put")) },
-    { title: "Revision", kind: "number", cell: (event) => event.revision },
-    { title: "Received", kind: "number", cell: (event) => clockTime(event.time) },
+/**
+ * Returns why changes may not arrive. The watch of a frozen or isolated member stays open, so only polling shows this.
+ * @param {boolean} hidden A hidden tab does not poll.
+ */
+function useOutage(hidden) {
+  const { overview, disconnected } = useCluster();
+  const [isSilent, setSilent] = useState(false);
+  useEffect(() => {
+    setSilent(false);
+    const timer = setTimeout(() => setSilent(true), MAX_SILENCE_MS);
+    return () => clearTimeout(timer);
+  }, [overview, hidden]);
+  if (isSilent || disconnected) return "No response";
+  return overview.leader ? undefined : "No leader";
+}
+
+/** @param {Row[]} rows */
+function rowTable(rows) {
+  const dropped = rows.at(-1)?.id;
+  if (dropped === undefined)
+    return emptyState("load", "No changes yet", `The last ${count(MAX_ROWS)} changes appear here, newest first.`);
+
+  /** @param {Row} row */
+  const event = ({ change }) => {
+    if (!change) return badge("warning", "Gap");
+    return change.deleted ? badge("bad", "Delete") : badge("accent", "Put");
+  };
+  const list = table(rows, ({ id }) => String(id), [
+    { title: "Key", cell: ({ change }) => (change ? keyLink(change.key) : "Unknown") },
+    { title: "Value", kind: "wide", cell: ({ change, gap }) => (change ? valuePreview(change.preview) : gap) },
+    { title: "Event", cell: event },
+    { title: "Revision", kind: "number", cell: ({ change }) => change?.revision },
+    { title: "Received", kind: "number", cell: ({ time }) => clockTime(time) },
   ]);
+  const overflow = `Only the newest ${count(MAX_ROWS)} rows are kept. The tail has dropped ${plural(dropped, "older row")}.`;
+  return html`${dropped > 0 && notice("warning", overflow)}${list}`;
 }
