@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { after, afterEach, before, test } from "node:test";
 import { LAPTOP, launch, PHONE, Tab } from "./support/browser.js";
-import { Cluster, decode, directory, encode, freeAddress, request } from "./support/cluster.js";
+import { Cluster, decode, directory, encode, freeAddress, request, until } from "./support/cluster.js";
 import { enqueue } from "./support/example.js";
 import { lockAs } from "./support/lock-session.js";
 
@@ -44,12 +44,13 @@ test("a semaphore of three has three holders, and a mutex has one", async () => 
   }
   await tab.visit("locks");
   await tab.see(/pool.*3 holders/, "tr");
-  await tab.see(/^3$/, "tr:has-text('single') [data-title=Waiting]");
-  assert.deepEqual(await tab.texts("[data-title=Waiting]"), ["1", "3"]);
-  assert.match(await cluster.ctl(["locks"]), /pool.*│ +3 │ +1 │\n.*single.*│ +1 │ +3 │/);
+  // A busy member may report its clients too late for one response.
+  const shows = async (selector, expected) => String(await tab.texts(selector)) === expected;
+  await until("the waiters are counted", () => shows("[data-title=Waiting]", "1,3"));
+  const counts = /pool.*│ +3 │ +1 │\n.*single.*│ +1 │ +3 │/;
+  await until("conclavectl counts the same", async () => counts.test(await cluster.ctl(["locks"])));
   await tab.follow("pool");
-  await tab.see("host-4");
-  assert.deepEqual(await tab.texts("td .badge"), ["Holder", "Holder", "Holder", "Waiting"]);
+  await until("three entries hold", () => shows("td .badge", "Holder,Holder,Holder,Waiting"));
 });
 
 test("a client that reports nothing is not called a waiter if it may have a permit", async () => {
