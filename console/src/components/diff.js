@@ -93,7 +93,7 @@ const ELLIPSIS = "\xe2\x80\xa6";
  * Moves an offset back to the start of its UTF-8 sequence.
  * @type {(line: Bytes, offset: number) => number}
  */
-function characterStart(line, offset) {
+function characterBoundary(line, offset) {
   let first = offset;
   while (first > 0 && offset - first < 3 && (line.charCodeAt(first) & 0xc0) === 0x80) first--;
   return first;
@@ -109,8 +109,8 @@ function shortenToChanges(removed, added) {
     const { head, tail } = equalEnds(removed[index], added[index]);
     for (const lines of [removed, added]) {
       const line = lines[index];
-      const first = characterStart(line, Math.max(0, head - CONTEXT_BYTES));
-      const end = characterStart(line, line.length - tail + CONTEXT_BYTES);
+      const first = characterBoundary(line, Math.max(0, head - CONTEXT_BYTES));
+      const end = characterBoundary(line, line.length - tail + CONTEXT_BYTES);
       lines[index] = (first > 0 ? ELLIPSIS : "") + line.slice(first, end) + (end < line.length ? ELLIPSIS : "");
     }
   }
@@ -141,7 +141,7 @@ function ChangedLines({ run: { value: lines, added } }) {
 /** @param {{tag: string, line: Bytes}} props */
 function Line({ tag, line }) {
   const [limit, setLimit] = useState(tag === "div" ? CONTEXT_BYTES : FIRST_LINE_BYTES);
-  const text = useMemo(() => withEscapes(line.slice(0, characterStart(line, limit)), "block"), [line, limit]);
+  const text = useMemo(() => withEscapes(line.slice(0, characterBoundary(line, limit)), "block"), [line, limit]);
   const more = line.length > limit && showMore(`… ${size(line.length - limit)} more`, () => setLimit(limit * 8));
   return html`<${tag}>${text}${more}<//>`;
 }
