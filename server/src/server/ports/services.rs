@@ -144,8 +144,7 @@ impl Services {
             issuers: crate::oidc::start(&config.tokens.issuers, &config.data_dir)?,
         });
 
-        let jwt =
-            config.tokens.jwt.as_ref().map(Jwt::load).transpose().map_err(|error| error.to_string())?.map(Arc::new);
+        let jwt = config.tokens.jwt.as_ref().map(Jwt::load).transpose().map_err(|error| error.to_string())?;
         let traces = config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new);
         let common = Common {
             limits: api_limits(config),
@@ -155,7 +154,7 @@ impl Services {
             data_dir: config.data_dir.clone(),
             admission: Arc::clone(&http.admission),
             rates: Arc::default(),
-            jwt,
+            jwt: jwt.map(Arc::new),
             oidc: http.issuers.verifier(),
             traces,
             signals,
