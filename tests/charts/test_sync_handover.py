@@ -106,9 +106,12 @@ class Handovers(Synced):
         self.assert_stays(lambda: (self.kubernetes.slice_versions("web"), self.records("shop")), before, seconds=11)
         self.assertTrue(leader.passes("livenessProbe"))
 
-        standbys_link.open.set()
+        # Conclave was there all the time, so a departed instance gets no time to return.
+        self.deregister("web", FIRST)
         self.register("web", SECOND)
-        self.until_imported("web", FIRST, SECOND)
+        standbys_link.open.set()
+        self.until("the new instance is imported", lambda: SECOND in self.kubernetes.imported("web"))
+        self.assertEqual(self.kubernetes.imported("web"), [SECOND])
         self.assertEqual((leader.leads(), standby.leads()), (False, True))
 
         leaders_link.open.set()

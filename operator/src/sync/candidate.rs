@@ -7,7 +7,7 @@
 //! A sync of 0.6.0 knows only the name lock, and leads while it holds it. So no term starts while another process of
 //! this namespace is ahead in that queue.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
 use conclave_client::{Backoff, Client, Error, KeyValue, Leader, Session, SessionOptions, status::is_quota_error};
 use tokio::time::{Instant, sleep, timeout};
@@ -30,21 +30,46 @@ pub(super) struct Candidate {
     pub(super) metrics: Arc<Metrics>,
 }
 
+/// A session, and since when this process has been in contact with Conclave without a break.
+pub(super) struct Presence {
+    session: Session,
+    since: Instant,
+}
+
 /// Releases both locks, and leaves their queues.
-pub(super) async fn close(session: &mut Option<Session>) {
-    if let Some(session) = session.take() {
-        _ = timeout(CLOSE_TIMEOUT, session.close()).await;
+pub(super) async fn close(presence: &mut Option<Presence>) {
+    if let Some(presence) = presence.take() {
+        _ = timeout(CLOSE_TIMEOUT, presence.session.close()).await;
     }
 }
 
 impl Candidate {
-    /// Leaves its current session in `session`, for the caller to close.
-    pub(super) async fn run(&self, session: &mut Option<Session>) -> Infallible {
+    /// Leaves both queues, but stays present with a new session. Otherwise the next term would have to assume that
+    /// Conclave was restored, and would keep departed instances in their Services for a while.
+    pub(super) async fn stand_down(&self, presence: &mut Option<Presence>) {
+        let since = presence.as_ref().map(|presence| presence.since);
+        let begun = timeout(CLOSE_TIMEOUT, Session::begin(&self.conclave, SessionOptions::default())).await;
+        close(presence).await;
+
+        *presence = begun.ok().and_then(Result::ok).zip(since).map(|(session, since)| Presence { session, since });
+    }
+
+    /// Ends `presence` at the first break in the contact with Conclave.
+    pub(super) async fn end_at_a_break(presence: &mut Option<Presence>) -> Infallible {
+        if let Some(Presence { session, .. }) = presence {
+            session.unprotected().await;
+        }
+        close(presence).await;
+        pending().await
+    }
+
+    /// Leaves its current session in `presence`, for the caller to close.
+    pub(super) async fn run(&self, presence: &mut Option<Presence>) -> Infallible {
         let mut backoff = Backoff::default();
         loop {
-            let Err(error) = self.lead(session).await;
+            let Err(error) = self.lead(presence).await;
             tracing::warn!(%error, lock = self.election(), "cannot get or keep the lock; retrying");
-            close(session).await;
+            close(presence).await;
 
             // A full store refuses the lock to every candidate, and that must not let the exports expire.
             if matches!(&error, Error::Refused { text, .. } if is_quota_error(text)) {
@@ -63,9 +88,15 @@ impl Candidate {
     }
 
     /// Waits to be elected, and serves until a lock is lost.
-    async fn lead(&self, session: &mut Option<Session>) -> Result<Infallible, Error> {
-        let session = &*session.insert(Session::begin(&self.conclave, SessionOptions::default()).await?);
-        let connected_since = Instant::now();
+    async fn lead(&self, presence: &mut Option<Presence>) -> Result<Infallible, Error> {
+        let current = if let Some(kept) = presence.take() {
+            kept
+        } else {
+            let session = Session::begin(&self.conclave, SessionOptions::default()).await?;
+            Presence { session, since: Instant::now() }
+        };
+        let connected_since = current.since;
+        let session = &presence.insert(current).session;
 
         tracing::info!(lock = self.election(), "waiting for the lock");
         let leader = tokio::select! {

@@ -42,10 +42,13 @@ mod term;
 
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
-use conclave_client::{Backoff, Client, Error, Session};
+use conclave_client::{Backoff, Client, Error};
 use tokio::time::sleep;
 
-use self::{candidate::Candidate, flags::Settings};
+use self::{
+    candidate::{Candidate, Presence},
+    flags::Settings,
+};
 pub use self::{flags::Flags, metrics::Metrics};
 
 /// Syncs whenever this process leads, until `stop` completes.
@@ -67,29 +70,29 @@ pub async fn run(
         () = &mut stop => return Ok(()),
     };
 
-    let mut session = None;
+    let mut presence = None;
     tokio::select! {
-        never = Box::pin(stand_while_answered(settings, conclave, kubernetes, metrics, &mut session)) => match never {},
+        never = Box::pin(stand_while_answered(settings, conclave, kubernetes, metrics, &mut presence)) => match never {},
         () = stop => {}
     }
-    candidate::close(&mut session).await;
+    candidate::close(&mut presence).await;
     Ok(())
 }
 
-/// Stands for election whenever the API server answers. It leaves its current session in `session`.
+/// Stands for election whenever the API server answers. It leaves its current session in `presence`.
 async fn stand_while_answered(
     settings: Settings,
     conclave: Client,
     kubernetes: kube::Client,
     metrics: Arc<Metrics>,
-    session: &mut Option<Session>,
+    presence: &mut Option<Presence>,
 ) -> Infallible {
     let namespace_uid = renew_until_answered(&conclave, &settings, &kubernetes, None).await;
     let candidate = Candidate { settings, namespace_uid, conclave, kubernetes, metrics };
     let Candidate { settings, namespace_uid, conclave, kubernetes, .. } = &candidate;
     loop {
         tokio::select! {
-            never = candidate.run(session) => match never {},
+            never = candidate.run(presence) => match never {},
             () = contact::until_silent(kubernetes) => {}
         }
 
@@ -97,8 +100,11 @@ async fn stand_while_answered(
             "the API server has not answered for {:?}; leaving the work to another Pod",
             contact::SILENCE_LIMIT
         );
-        candidate::close(session).await;
-        renew_until_answered(conclave, settings, kubernetes, Some(namespace_uid)).await;
+        candidate.stand_down(presence).await;
+        tokio::select! {
+            _ = renew_until_answered(conclave, settings, kubernetes, Some(namespace_uid)) => {}
+            never = Candidate::end_at_a_break(presence) => match never {},
+        }
     }
 }
 

@@ -19,8 +19,8 @@ use crate::sync::{
 
 /// The time that an instance which has just registered gets to appear in a slice.
 const IMPORT_DELAY: Duration = Duration::from_secs(2);
-/// Shorter words that differ in one letter usually name siblings, as in `shard-a` and `shard-b`.
-const MIN_MISTYPED_LETTERS: usize = 3;
+/// Shorter words that differ in one letter usually name siblings, as in `shard-a` and `shard-b`, or `api` and `app`.
+const MIN_MISTYPED_LETTERS: usize = 5;
 
 /// `has_worked` says that the import has had an endpoint, so that its name is right.
 pub(super) async fn explain(term: &Term, import: &Import, has_worked: bool) -> Result<Problem, Error> {
@@ -121,7 +121,9 @@ mod tests {
         for (name, other) in [("paymnets", "payments"), ("payment", "payments"), ("shop_web", "shop-web")] {
             assert!(is_mistyped(name, other), "{name}");
         }
-        for (name, other) in [("shard-a", "shard-b"), ("web1", "web2"), ("web-east", "web-west"), ("web", "web-2")] {
+        for (name, other) in
+            [("shard-a", "shard-b"), ("web1", "web2"), ("web-east", "web-west"), ("web", "web-2"), ("cart", "card")]
+        {
             assert!(!is_mistyped(name, other), "{name}");
         }
     }
