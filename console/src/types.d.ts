@@ -206,6 +206,7 @@ interface ServiceInstance {
   weight?: number;
   warning_weight?: number;
   checks?: { id: string; name?: string; status: Health; output?: string }[];
+  node_checks?: { id: string; name?: string; status: Health; output?: string }[];
   health: Health;
   maintenance_reason?: string;
   managed?: boolean;

@@ -65,6 +65,10 @@ test("a node's failing check is shown beside the instance's own", async () => {
   await tab.visit("service?name=store");
   await tab.see(/Critical.*Heartbeat: passing.*Disk \(node\): critical.*disk is full/s, "tr");
   assert.match(await ctl("service health store"), /node:disk critical: disk is full/);
+  // A program may register a listed instance again, so its checks must all be its own.
+  const [listed] = (await cluster.call("conclave/registry/instances", { service: "store" })).instances;
+  assert.equal(listed.checks.length, 1);
+  assert.equal(listed.node_checks[0].id, "node:disk");
 
   await registerOnNode("store", "critical", "disk is gone");
   await tab.see("disk is gone", "tr");

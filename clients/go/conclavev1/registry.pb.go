@@ -157,7 +157,9 @@ type ServiceInstance struct {
 	// Output only. The revision of the last change.
 	ModRevision int64 `protobuf:"varint,15,opt,name=mod_revision,json=modRevision,proto3" json:"mod_revision,omitempty"`
 	// Output only. An absent instance is critical, unless `SetMaintenance` has put it in maintenance.
-	Absence       Absence `protobuf:"varint,16,opt,name=absence,proto3,enum=conclave.v1.Absence" json:"absence,omitempty"`
+	Absence Absence `protobuf:"varint,16,opt,name=absence,proto3,enum=conclave.v1.Absence" json:"absence,omitempty"`
+	// Output only. The checks of the instance's node that do not pass, as `node:ID`, and its maintenance, as `node:_maintenance`.
+	NodeChecks    []*InstanceCheck `protobuf:"bytes,17,rep,name=node_checks,json=nodeChecks,proto3" json:"node_checks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -302,6 +304,13 @@ func (x *ServiceInstance) GetAbsence() Absence {
 		return x.Absence
 	}
 	return Absence_ABSENCE_UNSPECIFIED
+}
+
+func (x *ServiceInstance) GetNodeChecks() []*InstanceCheck {
+	if x != nil {
+		return x.NodeChecks
+	}
+	return nil
 }
 
 // A health check. Set exactly one of `ttl_ms`, `http`, `tcp` and `grpc`.
@@ -1464,7 +1473,7 @@ var File_conclave_v1_registry_proto protoreflect.FileDescriptor
 
 const file_conclave_v1_registry_proto_rawDesc = "" +
 	"\n" +
-	"\x1aconclave/v1/registry.proto\x12\vconclave.v1\x1a\x18conclave/v1/header.proto\"\xf8\x04\n" +
+	"\x1aconclave/v1/registry.proto\x12\vconclave.v1\x1a\x18conclave/v1/header.proto\"\xb5\x05\n" +
 	"\x0fServiceInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x12\n" +
@@ -1482,7 +1491,9 @@ const file_conclave_v1_registry_proto_rawDesc = "" +
 	"\x12maintenance_reason\x18\r \x01(\tR\x11maintenanceReason\x12\x18\n" +
 	"\amanaged\x18\x0e \x01(\bR\amanaged\x12!\n" +
 	"\fmod_revision\x18\x0f \x01(\x03R\vmodRevision\x12.\n" +
-	"\aabsence\x18\x10 \x01(\x0e2\x14.conclave.v1.AbsenceR\aabsence\x1a7\n" +
+	"\aabsence\x18\x10 \x01(\x0e2\x14.conclave.v1.AbsenceR\aabsence\x12;\n" +
+	"\vnode_checks\x18\x11 \x03(\v2\x1a.conclave.v1.InstanceCheckR\n" +
+	"nodeChecks\x1a7\n" +
 	"\tMetaEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\t\n" +
@@ -1651,41 +1662,42 @@ var file_conclave_v1_registry_proto_depIdxs = []int32{
 	3,  // 1: conclave.v1.ServiceInstance.checks:type_name -> conclave.v1.InstanceCheck
 	0,  // 2: conclave.v1.ServiceInstance.health:type_name -> conclave.v1.Health
 	1,  // 3: conclave.v1.ServiceInstance.absence:type_name -> conclave.v1.Absence
-	19, // 4: conclave.v1.InstanceCheck.headers:type_name -> conclave.v1.InstanceCheck.HeadersEntry
-	0,  // 5: conclave.v1.InstanceCheck.status:type_name -> conclave.v1.Health
-	20, // 6: conclave.v1.RegistryResponse.header:type_name -> conclave.v1.ResponseHeader
-	2,  // 7: conclave.v1.RegisterRequest.instance:type_name -> conclave.v1.ServiceInstance
-	0,  // 8: conclave.v1.SetCheckRequest.status:type_name -> conclave.v1.Health
-	3,  // 9: conclave.v1.AddCheckRequest.check:type_name -> conclave.v1.InstanceCheck
-	1,  // 10: conclave.v1.ReportAbsenceRequest.absence:type_name -> conclave.v1.Absence
-	20, // 11: conclave.v1.ReportAbsenceResponse.header:type_name -> conclave.v1.ResponseHeader
-	20, // 12: conclave.v1.ListServicesResponse.header:type_name -> conclave.v1.ResponseHeader
-	14, // 13: conclave.v1.ListServicesResponse.services:type_name -> conclave.v1.ServiceSummary
-	20, // 14: conclave.v1.ListInstancesResponse.header:type_name -> conclave.v1.ResponseHeader
-	2,  // 15: conclave.v1.ListInstancesResponse.instances:type_name -> conclave.v1.ServiceInstance
-	5,  // 16: conclave.v1.Registry.Register:input_type -> conclave.v1.RegisterRequest
-	6,  // 17: conclave.v1.Registry.Deregister:input_type -> conclave.v1.DeregisterRequest
-	7,  // 18: conclave.v1.Registry.SetCheck:input_type -> conclave.v1.SetCheckRequest
-	8,  // 19: conclave.v1.Registry.SetMaintenance:input_type -> conclave.v1.SetMaintenanceRequest
-	9,  // 20: conclave.v1.Registry.AddCheck:input_type -> conclave.v1.AddCheckRequest
-	10, // 21: conclave.v1.Registry.RemoveCheck:input_type -> conclave.v1.RemoveCheckRequest
-	11, // 22: conclave.v1.Registry.ReportAbsence:input_type -> conclave.v1.ReportAbsenceRequest
-	13, // 23: conclave.v1.Registry.ListServices:input_type -> conclave.v1.ListServicesRequest
-	16, // 24: conclave.v1.Registry.ListInstances:input_type -> conclave.v1.ListInstancesRequest
-	4,  // 25: conclave.v1.Registry.Register:output_type -> conclave.v1.RegistryResponse
-	4,  // 26: conclave.v1.Registry.Deregister:output_type -> conclave.v1.RegistryResponse
-	4,  // 27: conclave.v1.Registry.SetCheck:output_type -> conclave.v1.RegistryResponse
-	4,  // 28: conclave.v1.Registry.SetMaintenance:output_type -> conclave.v1.RegistryResponse
-	4,  // 29: conclave.v1.Registry.AddCheck:output_type -> conclave.v1.RegistryResponse
-	4,  // 30: conclave.v1.Registry.RemoveCheck:output_type -> conclave.v1.RegistryResponse
-	12, // 31: conclave.v1.Registry.ReportAbsence:output_type -> conclave.v1.ReportAbsenceResponse
-	15, // 32: conclave.v1.Registry.ListServices:output_type -> conclave.v1.ListServicesResponse
-	17, // 33: conclave.v1.Registry.ListInstances:output_type -> conclave.v1.ListInstancesResponse
-	25, // [25:34] is the sub-list for method output_type
-	16, // [16:25] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	3,  // 4: conclave.v1.ServiceInstance.node_checks:type_name -> conclave.v1.InstanceCheck
+	19, // 5: conclave.v1.InstanceCheck.headers:type_name -> conclave.v1.InstanceCheck.HeadersEntry
+	0,  // 6: conclave.v1.InstanceCheck.status:type_name -> conclave.v1.Health
+	20, // 7: conclave.v1.RegistryResponse.header:type_name -> conclave.v1.ResponseHeader
+	2,  // 8: conclave.v1.RegisterRequest.instance:type_name -> conclave.v1.ServiceInstance
+	0,  // 9: conclave.v1.SetCheckRequest.status:type_name -> conclave.v1.Health
+	3,  // 10: conclave.v1.AddCheckRequest.check:type_name -> conclave.v1.InstanceCheck
+	1,  // 11: conclave.v1.ReportAbsenceRequest.absence:type_name -> conclave.v1.Absence
+	20, // 12: conclave.v1.ReportAbsenceResponse.header:type_name -> conclave.v1.ResponseHeader
+	20, // 13: conclave.v1.ListServicesResponse.header:type_name -> conclave.v1.ResponseHeader
+	14, // 14: conclave.v1.ListServicesResponse.services:type_name -> conclave.v1.ServiceSummary
+	20, // 15: conclave.v1.ListInstancesResponse.header:type_name -> conclave.v1.ResponseHeader
+	2,  // 16: conclave.v1.ListInstancesResponse.instances:type_name -> conclave.v1.ServiceInstance
+	5,  // 17: conclave.v1.Registry.Register:input_type -> conclave.v1.RegisterRequest
+	6,  // 18: conclave.v1.Registry.Deregister:input_type -> conclave.v1.DeregisterRequest
+	7,  // 19: conclave.v1.Registry.SetCheck:input_type -> conclave.v1.SetCheckRequest
+	8,  // 20: conclave.v1.Registry.SetMaintenance:input_type -> conclave.v1.SetMaintenanceRequest
+	9,  // 21: conclave.v1.Registry.AddCheck:input_type -> conclave.v1.AddCheckRequest
+	10, // 22: conclave.v1.Registry.RemoveCheck:input_type -> conclave.v1.RemoveCheckRequest
+	11, // 23: conclave.v1.Registry.ReportAbsence:input_type -> conclave.v1.ReportAbsenceRequest
+	13, // 24: conclave.v1.Registry.ListServices:input_type -> conclave.v1.ListServicesRequest
+	16, // 25: conclave.v1.Registry.ListInstances:input_type -> conclave.v1.ListInstancesRequest
+	4,  // 26: conclave.v1.Registry.Register:output_type -> conclave.v1.RegistryResponse
+	4,  // 27: conclave.v1.Registry.Deregister:output_type -> conclave.v1.RegistryResponse
+	4,  // 28: conclave.v1.Registry.SetCheck:output_type -> conclave.v1.RegistryResponse
+	4,  // 29: conclave.v1.Registry.SetMaintenance:output_type -> conclave.v1.RegistryResponse
+	4,  // 30: conclave.v1.Registry.AddCheck:output_type -> conclave.v1.RegistryResponse
+	4,  // 31: conclave.v1.Registry.RemoveCheck:output_type -> conclave.v1.RegistryResponse
+	12, // 32: conclave.v1.Registry.ReportAbsence:output_type -> conclave.v1.ReportAbsenceResponse
+	15, // 33: conclave.v1.Registry.ListServices:output_type -> conclave.v1.ListServicesResponse
+	17, // 34: conclave.v1.Registry.ListInstances:output_type -> conclave.v1.ListInstancesResponse
+	26, // [26:35] is the sub-list for method output_type
+	17, // [17:26] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_conclave_v1_registry_proto_init() }

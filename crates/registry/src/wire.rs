@@ -15,7 +15,7 @@ use crate::{
     probe::{Probe, ProbeOptions, Tls},
 };
 
-/// The ID under which a listed instance has the maintenance of its node among its checks.
+/// The ID under which a listed instance has the maintenance of its node among its node's checks.
 pub const NODE_MAINTENANCE_CHECK: &str = "node:_maintenance";
 const MAX_NAME_BYTES: usize = 320;
 const MAX_NEW_CHECK_ID_BYTES: usize = 2 * MAX_NAME_BYTES;
@@ -365,7 +365,8 @@ impl From<&Instance> for pb::ServiceInstance {
             zone: instance.zone.to_string(),
             weight: Some(instance.weight),
             warning_weight: Some(instance.warning_weight),
-            checks: instance.checks.iter().map(Into::into).chain(node_problems(instance)).collect(),
+            checks: instance.checks.iter().map(Into::into).collect(),
+            node_checks: node_problems(instance),
             health: pb::Health::from(instance.health()).into(),
             maintenance_reason: maintenance.unwrap_or_default().to_owned(),
             managed: instance.managed,

@@ -127,9 +127,9 @@ function healthCell(instance) {
 
 /** @param {ServiceInstance} instance */
 function checkList(instance) {
-  const { checks = [], managed, maintenance_reason } = instance;
-  const ofNode = checks.find(({ id }) => id === NODE_MAINTENANCE_CHECK);
-  const rows = checks
+  const { checks = [], node_checks = [], managed, maintenance_reason } = instance;
+  const ofNode = node_checks.find(({ id }) => id === NODE_MAINTENANCE_CHECK);
+  const rows = [...checks, ...node_checks]
     .filter((check) => check !== ofNode)
     .map(({ id, name, status, output = "" }) => {
       const label = name ? `${name}${id.startsWith("node:") ? " (node)" : ""}` : id;

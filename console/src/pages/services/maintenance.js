@@ -12,7 +12,8 @@ export const NODES = "_nodes";
 export const NODE_MAINTENANCE_CHECK = "node:_maintenance";
 
 /** @param {ServiceInstance} instance */
-export const isNodeInMaintenance = ({ checks = [] }) => checks.some(({ id }) => id === NODE_MAINTENANCE_CHECK);
+export const isNodeInMaintenance = ({ node_checks = [] }) =>
+  node_checks.some(({ id }) => id === NODE_MAINTENANCE_CHECK);
 
 /** @param {ServiceInstance} instance */
 function changeOf(instance) {

@@ -192,7 +192,7 @@ pub(super) async fn warn_of_node_maintenance(client: &Client, name: &InstanceNam
     let Ok(instances) = client.registry().instances(&name.service).await else { return };
     let node = name.node.as_deref().unwrap_or_default();
     let changed = instances.iter().find(|instance| instance.id == name.id && instance.node == node);
-    if changed.is_some_and(|instance| instance.checks.iter().any(|check| check.id == NODE_MAINTENANCE_CHECK)) {
+    if changed.is_some_and(|instance| instance.node_checks.iter().any(|check| check.id == NODE_MAINTENANCE_CHECK)) {
         warn(escaped(&format!("{} still gets no traffic, because its node is in maintenance", name.id)));
     }
 }
@@ -226,6 +226,7 @@ fn as_json(instance: &registry::ServiceInstance) -> Value {
         "managed": instance.managed,
         "maintenance_reason": instance.maintenance_reason,
         "checks": instance.checks.iter().map(check).collect::<Vec<_>>(),
+        "node_checks": instance.node_checks.iter().map(check).collect::<Vec<_>>(),
     })
 }
 
@@ -242,7 +243,7 @@ fn as_lines(instance: &registry::ServiceInstance) -> Vec<String> {
     ];
     let fields = fields.iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!("{name}={value}"));
     let words: Vec<_> = [address, state_name(instance, instance.health())].into_iter().chain(fields).collect();
-    let checks = instance.checks.iter().map(|check| {
+    let checks = instance.checks.iter().chain(&instance.node_checks).map(|check| {
         let separator = if check.output.is_empty() { "" } else { ": " };
         format!("  {} {}{separator}{}", check.id, state_name(instance, check.status()), check.output)
     });
