@@ -130,7 +130,7 @@ test("a history shows changes deep in a long line, in binary data, and among man
 });
 
 test("a large value opens without a text area, and is replaced by a file", async () => {
-  for (const value of [Buffer.from(lines(48_000)), Buffer.alloc(50_000, 0xfe)]) {
+  for (const value of [Buffer.from(lines(48_000)), Buffer.from("a\n".repeat(65_000)), Buffer.alloc(50_000, 0xfe)]) {
     await cluster.put("large", value);
     await tab.visit("key?key=large");
     await tab.click("Edit");
@@ -173,6 +173,13 @@ test("a search in a directory finds a full name, and searches deleted keys beyon
   assert.deepEqual(await search("", "item249"), ["item249", "old-item249"]);
   const { revision } = (await cluster.call("kv/deleterange", directory("shop/"))).header;
   assert.deepEqual(await search("&view=deleted", "shop/eu/item99"), ["item99"]);
+  assert.deepEqual(await tab.texts(".command"), [`conclavectl revert --undo=${revision} --prefix=shop/eu/`]);
+
+  // A later, smaller deletion does not take the place of the mistake.
+  await cluster.put("shop/eu/a");
+  await cluster.call("kv/deleterange", { key: encode("shop/eu/a") });
+  await tab.visit("keys?prefix=shop/eu/&view=deleted");
+  await tab.see("item0", "td");
   assert.deepEqual(await tab.texts(".command"), [`conclavectl revert --undo=${revision} --prefix=shop/eu/`]);
 });
 

@@ -47,7 +47,7 @@ test("a semaphore of three has three holders, and a mutex has one", async () => 
   // A busy member may report its clients too late for one response.
   const shows = async (selector, expected) => String(await tab.texts(selector)) === expected;
   await until("the waiters are counted", () => shows("[data-title=Waiting]", "1,3"));
-  const counts = /pool.*│ +3 │ +1 │\n.*single.*│ +1 │ +3 │/;
+  const counts = /pool.*│ +1 │ +3 │\n.*single.*│ +3 │ +1 │/;
   await until("conclavectl counts the same", async () => counts.test(await cluster.ctl(["locks"])));
   await tab.follow("pool");
   await until("three entries hold", () => shows("td .badge", "Holder,Holder,Holder,Waiting"));

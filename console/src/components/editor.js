@@ -5,10 +5,10 @@ import { findDraft, useDraftKeeper } from "../lib/drafts.js";
 import {
   fromEditable,
   invisibleCharacters,
+  isTooLargeToEdit,
   jsonError,
   LINE_ENDS,
   lineEndsOf,
-  MAX_TEXT_LENGTH,
   startsLikeJson,
   toEditable,
 } from "../lib/editable.js";
@@ -183,8 +183,7 @@ function useTools(editable, onChange, onUpload, json) {
   const indent = () => {
     if (json?.error) throw new Error(`The draft is not valid JSON. ${json.error}.`);
     const indented = indentJson(fromText(editable.text));
-    if (indented && indented.length > MAX_TEXT_LENGTH)
-      throw new Error("The formatted value would be too large to edit here.");
+    if (indented && isTooLargeToEdit(indented)) throw new Error("The formatted value would be too large to edit here.");
     if (indented) onChange({ ...editable, text: toText(indented) + (editable.text.endsWith("\n") ? "\n" : "") });
   };
   const upload = async () => {

@@ -19,7 +19,12 @@ const BOM = "\ufeff";
 const CONTROL = /(?![\t\n\r])\p{Cc}/u;
 const MAX_EDITS = 1000;
 /** A browser takes seconds to lay out a much longer text area, and lags at each keystroke. */
-export const MAX_TEXT_LENGTH = 128 << 10;
+const MAX_TEXT_LENGTH = 128 << 10;
+const MAX_TEXT_LINES = 5000;
+
+/** @param {string} text */
+export const isTooLargeToEdit = (text) =>
+  text.length > MAX_TEXT_LENGTH || (text.match(LINE_END)?.length ?? 0) > MAX_TEXT_LINES;
 
 /**
  * Without a `format`, values with control characters open as hex. Invalid UTF-8 always does.
@@ -28,7 +33,7 @@ export const MAX_TEXT_LENGTH = 128 << 10;
 export function toEditable(value, format) {
   const decoded = toText(value);
   const isHex = decoded === undefined || format === "Hex" || (!format && CONTROL.test(decoded));
-  if ((isHex ? 3 * value.length : decoded.length) > MAX_TEXT_LENGTH)
+  if (isHex ? 3 * value.length > MAX_TEXT_LENGTH : isTooLargeToEdit(decoded))
     return { format: "File", text: "", lineEnds: "LF", source: value, hasBom: false };
   if (isHex) return { format: "Hex", text: toHex(value), lineEnds: "LF", source: "", hasBom: false };
 

@@ -105,11 +105,11 @@ fn overview(locks: &[LockEntry]) -> String {
         let bound = if lock.undecided > 0 { "at most " } else { "" };
         let waiting = format!("{bound}{}", lock.length.saturating_sub(lock.holders));
         let counts =
-            if lock.truncated { ["unknown"; 2].map(str::to_owned) } else { [lock.holders.to_string(), waiting] };
+            if lock.truncated { ["unknown"; 2].map(str::to_owned) } else { [waiting, lock.holders.to_string()] };
         let holder = lock.queue.first().map(entry_cells).unwrap_or_default();
         [&[quote(lock_name(lock))][..], &holder, &counts].concat()
     };
-    let columns = [&["NAME"][..], &ENTRY_COLUMNS, &["HOLDERS", "WAITING"]].concat();
+    let columns = [&["NAME"][..], &ENTRY_COLUMNS, &["WAITING", "HOLDERS"]].concat();
     draw(&columns, &locks.iter().map(row).collect::<Vec<_>>())
 }
 
@@ -202,11 +202,11 @@ fn to_json(lock: &LockEntry) -> Value {
     })
 }
 
-/// Has the fields of [`to_json`], so that a script can treat all locks alike.
+/// Has the fields of [`to_json`], so that a script can treat all locks alike. A Consul lock has no fencing token.
 fn consul_json(lock: &ConsulLock) -> Value {
     let name = String::from_utf8_lossy(&lock.key);
     let holder = json!({
-        "key": name, "lease": format!("{:x}", lock.lease), "token": lock.lock_index,
+        "key": name, "lease": format!("{:x}", lock.lease), "token": null,
         "holds": true, "shared": false, "client": null,
     });
     json!({

@@ -34,6 +34,19 @@ async function loadPage({ prefix = "", search = "", from = "" }) {
   return { deletions, next };
 }
 
+/**
+ * Returns the revision that deleted the most keys, or the latest of several. The latest deletion of all is usually
+ * routine, such as the release of a lock.
+ * @param {Deletion[]} deletions
+ */
+function largestDeletion(deletions) {
+  /** @type {Map<Int64, number>} */
+  const counts = new Map();
+  for (const { revision } of deletions) counts.set(revision, (counts.get(revision) ?? 0) + 1);
+  const ranked = [...counts].sort(([a, countA], [b, countB]) => countB - countA || Number(BigInt(b) - BigInt(a)));
+  return ranked[0][0];
+}
+
 /** @param {{params: Params}} props */
 export function DeletedKeys({ params }) {
   const { prefix = "", separator, search, from } = params;
@@ -51,11 +64,11 @@ export function DeletedKeys({ params }) {
   /** @param {{deletions: Deletion[], next: Bytes}} page */
   const show = ({ deletions, next }) => {
     if (deletions.length === 0) return [nothing(next), pager("keys", params, next)];
-    const latest = deletions.map(({ revision }) => revision).reduce((a, b) => (BigInt(a) > BigInt(b) ? a : b));
+    const largest = largestDeletion(deletions);
     return [
       notice(
         "neutral",
-        html`The latest deletion on this page was at revision ${latest}. ${undoAdvice(prefix, latest)}`,
+        html`The largest deletion on this page was at revision ${largest}. ${undoAdvice(prefix, largest)}`,
       ),
       table(deletions, ({ key }) => key, [
         { title: "Name", cell: name },
