@@ -58,13 +58,20 @@ async fn a_handover_costs_at_most_two_log_entries() -> Result<()> {
 async fn a_release_shares_its_log_entry_with_the_next_acquisition_and_is_timed() -> Result<()> {
     let (server, client) = start(&[]).await?;
     let mutex = Session::begin(&client, LONG).await?.mutex("a");
-    let first = mutex.lock().await?.token();
-    let second = mutex.lock().await?;
-    assert_eq!(second.token(), first + 1);
+    let mut guard = mutex.lock().await?;
+    let mut shared = 0;
+    for _ in 0..100 {
+        let previous = guard.token();
+        drop(guard);
+        guard = mutex.lock().await?;
+        shared += u32::from(guard.token() == previous + 1);
+    }
+    // A member never delays a release for this, so the scheduler of a busy machine can part a pair.
+    ensure!(shared > 50, "only {shared} of 100 releases shared their entry");
 
-    second.release().await?;
-    assert_eq!(metric(server.client, "conclave_lock_wait_seconds_count")?, 2.0);
-    assert_eq!(metric(server.client, "conclave_lock_hold_seconds_count")?, 2.0);
+    guard.release().await?;
+    assert_eq!(metric(server.client, "conclave_lock_wait_seconds_count")?, 101.0);
+    assert_eq!(metric(server.client, "conclave_lock_hold_seconds_count")?, 101.0);
     Ok(())
 }
 
