@@ -22,6 +22,11 @@ pub(crate) fn written_at(key: impl Into<Bytes>, revision: i64) -> Compare {
     modified(Keys::one(key), CompareResult::Equal, revision)
 }
 
+/// True if the key was written or deleted since it was read.
+pub(crate) fn has_changed(kv: &KeyValue) -> Compare {
+    modified(Keys::one(kv.key.clone()), CompareResult::NotEqual, kv.mod_revision)
+}
+
 /// True if none of the keys was written after `revision`. This does not detect a key that was deleted since.
 pub(crate) fn none_written_after(keys: Keys, revision: i64) -> Compare {
     modified(keys, CompareResult::Less, revision.saturating_add(1))
@@ -79,7 +84,12 @@ pub(crate) fn set(key: Bytes, value: Option<Bytes>) -> RequestOp {
 
 /// A nested transaction. Servers count it as one operation.
 pub(crate) fn when(compare: Vec<Compare>, success: Vec<RequestOp>) -> RequestOp {
-    RequestOp { request: Some(Request::RequestTxn(TxnRequest { compare, success, failure: Vec::new() })) }
+    either(compare, success, Vec::new())
+}
+
+/// A nested transaction with both branches.
+pub(crate) fn either(compare: Vec<Compare>, success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
+    RequestOp { request: Some(Request::RequestTxn(TxnRequest { compare, success, failure })) }
 }
 
 /// Deletes `kv` and applies `writes`, if the key is unchanged.

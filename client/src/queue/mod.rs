@@ -24,7 +24,9 @@
 //!
 //! Guarantees, costs and failures: `docs/clients/recipes.md`.
 
+mod candidates;
 mod claim;
+mod contention;
 mod line;
 mod record;
 mod sweep;

@@ -1,30 +1,30 @@
 //! Claims jobs in order, at a cost that does not grow with the number of workers.
 //!
-//! *Rivals* may take the first jobs between a worker's read and its write. The write therefore also names the jobs
-//! after them, and claims the first ones that are still ready. A worker that gets none waits in the
+//! A claim reads the first ready jobs, and then writes to claim those [candidates](super::candidates) that no rival has
+//! taken. A worker that gets none [pauses](super::contention) if the queue has a backlog, and otherwise waits in the
 //! [line](super::line).
 
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use conclave_proto::{etcdserverpb::RequestOp, mvccpb::KeyValue};
+use conclave_proto::{etcdserverpb::TxnRequest, mvccpb::KeyValue};
 
 use super::{
     Claim, Queue,
+    candidates::{Candidates, Won},
+    contention::Contention,
     line::{LINE, Place, Position, worker_key},
-    record::{ClaimTerms, JobRecord},
+    record::JobRecord,
     sweep::{Sweeper, View},
 };
 use crate::{
     Error, Keys,
-    store::{Attempts, Lease, cancel_on, decode, encode, until_protected},
+    store::{Attempts, Lease, cancel_on, until_protected},
     txn,
 };
 
-/// Limit on the rivals that a claim allows for. Each one makes the write larger.
-const MAX_RIVALS: usize = 16;
-/// Limit on the jobs that a claim names. Servers allow 128 operations in a transaction and a nested one together.
-const MAX_CANDIDATES: usize = 120;
+/// Bodies of this total size always fit in the response to a write. Larger ones would also delay other writes.
+const SMALL_BODIES_BYTES: usize = 32 << 10;
 /// How long the other waiters leave a task to the first one.
 const TAKEOVER_MS: u64 = 500;
 
@@ -34,15 +34,22 @@ pub struct Worker {
     queue: Queue,
     lease: Arc<dyn Lease>,
     sweeper: Sweeper,
-    /// The rivals that the next claim allows for. It falls to 0 while there are none.
-    rivals: usize,
+    contention: Contention,
+    /// The bodies of the previous claim were small, so the next write also reads its own.
+    expects_small_bodies: bool,
 }
 
 debug_fields!(Worker { queue: queue });
 
 impl Worker {
     pub(super) fn new(queue: Queue, lease: Arc<dyn Lease>) -> Self {
-        Self { queue, lease, sweeper: Sweeper::default(), rivals: MAX_RIVALS }
+        Self {
+            queue,
+            lease,
+            sweeper: Sweeper::default(),
+            contention: Contention::default(),
+            expects_small_bodies: false,
+        }
     }
 
     /// Waits for jobs without polling, and claims the first `max` (up to [`MAX_BATCH`](crate::store::MAX_BATCH)). Jobs
@@ -55,15 +62,23 @@ impl Worker {
         loop {
             // An unprotected claim would only cost the job an attempt.
             until_protected(&*self.queue.prefix.store, &*self.lease).await?;
+            let began_ms = self.queue.prefix.store.steady_ms();
             let (ready, revision) = self.read_ready(max).await?;
-            let can_try_more_jobs = ready.len() == self.candidates(max) && self.rivals < MAX_RIVALS;
+            let has_backlog = ready.len() == self.contention.candidates(max);
 
             let mut claims = self.claim_jobs(&ready, max, None).await?;
-            if claims.is_empty() && !can_try_more_jobs {
+            if claims.is_empty() && !has_backlog {
                 claims = self.claim_in_line(max, revision).await?;
             }
             if !claims.is_empty() {
                 return Ok(claims);
+            }
+
+            let can_name_more_jobs = ready.len() < self.contention.candidates(max);
+            if has_backlog && !can_name_more_jobs {
+                let store = &self.queue.prefix.store;
+                let attempt_ms = store.steady_ms().saturating_sub(began_ms);
+                store.pause(self.contention.next_pause_ms(attempt_ms, store.random())).await;
             }
         }
     }
@@ -85,14 +100,9 @@ impl Worker {
         }
     }
 
-    /// Returns how many ready jobs to read for a claim of `max`.
-    fn candidates(&self, max: usize) -> usize {
-        (max * (self.rivals + 1)).min(MAX_CANDIDATES)
-    }
-
     /// Returns the first ready jobs and the revision of the read. Sweeps first if that is due.
     async fn read_ready(&mut self, max: usize) -> Result<(Vec<KeyValue>, i64), Error> {
-        let candidates = self.candidates(max);
+        let candidates = self.contention.candidates(max);
         if self.sweeper.is_due(&self.queue) {
             let view = self.sweeper.sweep(&mut self.queue, candidates, None).await?;
             if !view.has_moved_jobs {
@@ -135,7 +145,7 @@ impl Worker {
         let mut suspect: Option<(Option<Bytes>, u64)> = None;
         loop {
             until_protected(&*self.queue.prefix.store, &*self.lease).await?;
-            let candidates = self.candidates(max);
+            let candidates = self.contention.candidates(max);
             let view = self.sweeper.sweep(&mut self.queue, candidates, Some(place)).await?;
             if view.has_moved_jobs {
                 continue;
@@ -203,32 +213,31 @@ impl Worker {
         if ready.is_empty() {
             return Ok(Vec::new());
         }
-        let Queue { prefix, options } = &self.queue;
+        let prefix = &self.queue.prefix;
         let lease = self.lease.id();
-        let mut records = ready.iter().map(decode).collect::<Result<Vec<JobRecord>, _>>()?;
-        let max = isolate_last_attempts(&mut records, max, options.max_attempts);
+        let candidates = Candidates::new(&self.queue, lease, ready, max, &self.contention)?;
 
-        let mut writes = Vec::new();
-        for (index, record) in records.iter_mut().enumerate() {
-            record.attempts = record.attempts.saturating_add(1);
-            record.claim = Some(ClaimTerms { lease, visibility_ms: options.visibility_ms });
-            let mut job_writes = vec![txn::put(record.claimed_key(prefix), encode(record))];
-            job_writes.extend(leaving.clone().map(txn::delete));
-            writes.push(replace_if_among_first(ready, index, max, job_writes));
-        }
+        // A write that fails may have had too large a response, so the next one must not ask for bodies.
+        let reads_bodies = std::mem::take(&mut self.expects_small_bodies);
+        let mut success = candidates.operations(reads_bodies, leaving.as_ref());
         // Each write of this key wakes a waiter, so it is written only once.
         let key = worker_key(prefix, lease);
-        writes.push(txn::when(vec![txn::written_at(key.clone(), 0)], vec![txn::put_on(lease, key, "")]));
+        success.push(txn::when(vec![txn::written_at(key.clone(), 0)], vec![txn::put_on(lease, key, "")]));
         let sent_ms = prefix.store.steady_ms();
+        let response = prefix.store.write(TxnRequest { success, ..Default::default() }).await?;
         // The revision of the write is the fencing token of all these claims.
-        let (succeeded, token) = prefix.write_each(writes).await?;
+        let token = response.header.unwrap_or_default().revision;
 
-        self.rivals = match succeeded.iter().take(records.len()).position(|is_won| *is_won) {
-            Some(skipped) => (2 * skipped.div_ceil(max)).max(self.rivals * 3 / 4).min(MAX_RIVALS),
-            None => MAX_RIVALS,
+        let won = candidates.into_won(response.responses);
+        let Some(first) = won.first() else {
+            self.contention.record_loss();
+            self.expects_small_bodies = reads_bodies;
+            return Ok(Vec::new());
         };
-        let won = records.into_iter().zip(succeeded).filter_map(|(record, is_won)| is_won.then_some(record)).collect();
-        let jobs = self.queue.with_bodies(won).await?;
+        self.contention.record_win(first.index.div_ceil(max));
+
+        let jobs = self.with_bodies(won).await?;
+        self.expects_small_bodies = jobs.iter().map(|(_, body)| body.len()).sum::<usize>() <= SMALL_BODIES_BYTES;
         let claim = |(record, body)| Claim {
             body,
             record,
@@ -241,36 +250,13 @@ impl Worker {
         };
         Ok(jobs.into_iter().map(claim).collect())
     }
-}
 
-/// Deletes `ready[index]` and applies `writes`, if that key is unchanged and all but the `max - 1` keys just before it
-/// are gone. Servers evaluate all conditions of a transaction before its first write, so at most `max` of these apply.
-fn replace_if_among_first(ready: &[KeyValue], index: usize, max: usize, mut writes: Vec<RequestOp>) -> RequestOp {
-    let kv = &ready[index];
-    let mut conditions = vec![txn::written_at(kv.key.clone(), kv.mod_revision)];
-    if let Some(last_gone) = index.checked_sub(max) {
-        // The single key decides most cases, and spares the server a scan of the range.
-        conditions.push(txn::written_at(ready[last_gone].key.clone(), 0));
-        let earlier = Keys::between(ready[0].key.clone(), ready[last_gone + 1].key.clone());
-        conditions.push(txn::none_written_after(earlier, 0));
-    }
-    writes.push(txn::delete(Keys::one(kv.key.clone())));
-    txn::when(conditions, writes)
-}
-
-/// Drops the `records` that a batch must not reach, and returns the size of the batch.
-///
-/// A job that crashes its worker costs every job in the batch an attempt. So that no job loses its last attempt through
-/// another's fault, a last attempt runs alone. First attempts are exempt, or a queue with `max_attempts` of 1 could
-/// never batch.
-fn isolate_last_attempts(records: &mut Vec<JobRecord>, max: usize, max_attempts: u32) -> usize {
-    let must_run_alone = |record: &JobRecord| record.attempts > 0 && record.attempts.saturating_add(1) >= max_attempts;
-    match records.iter().position(must_run_alone) {
-        Some(0) => 1,
-        Some(jobs_before) if max > 1 => {
-            records.truncate(jobs_before);
-            max
+    /// Reads the bodies, unless the write has returned them.
+    async fn with_bodies(&self, won: Vec<Won>) -> Result<Vec<(JobRecord, Bytes)>, Error> {
+        let (records, bodies): (Vec<_>, Vec<_>) = won.into_iter().map(|job| (job.record, job.body)).unzip();
+        match bodies.into_iter().collect::<Option<Vec<_>>>() {
+            Some(bodies) => Ok(records.into_iter().zip(bodies).collect()),
+            None => self.queue.with_bodies(records).await,
         }
-        _ => max,
     }
 }

@@ -174,6 +174,8 @@ recipes! {
     queues::a_group_that_has_only_joined_holds_back_producers,
     queues::a_consumer_overtaken_by_retention_is_notified,
     workers::ten_times_the_workers_cost_at_most_twice_the_requests,
+    workers::a_claim_returns_small_bodies_without_another_read,
+    workers::workers_with_different_batch_sizes_keep_the_order,
     workers::a_stuck_or_cancelled_waiter_keeps_no_job_waiting,
     workers::a_waiter_that_loses_its_place_returns_to_the_line,
     workers::running_clients_follow_the_limits_of_a_queue,

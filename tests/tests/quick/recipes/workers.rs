@@ -99,6 +99,13 @@ async fn until_done(queue: &Queue, done: &Done, jobs: usize) {
     while queue.length().await.unwrap() != Length::default() || done.borrow().len() < jobs {}
 }
 
+fn assert_claimed_once_in_order(name: &str, done: &Done, ids: &[String]) {
+    let mut done = done.take();
+    done.sort();
+    assert!(done.iter().map(|(id, _)| id).eq(ids), "{name}: a job was lost or repeated");
+    assert!(done.is_sorted_by_key(|(_, token)| *token), "{name}: a job overtook another");
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Load {
     Backlog { batch: usize },
@@ -138,10 +145,7 @@ async fn requests_per_job(store: &Store, load: Load, workers: usize) -> f64 {
     }
     let requests = counting.requests.load(SeqCst);
 
-    let mut done = done.take();
-    done.sort();
-    assert!(done.iter().map(|(id, _)| id).eq(&ids), "{name}: a job was lost or repeated");
-    assert!(done.is_sorted_by_key(|(_, token)| *token), "{name}: a job overtook another");
+    assert_claimed_once_in_order(&name, &done, &ids);
     requests as f64 / ids.len() as f64
 }
 
@@ -153,6 +157,33 @@ pub(crate) async fn ten_times_the_workers_cost_at_most_twice_the_requests(store:
         println!("{load:?}: {few:.2} requests per job with 4 workers, and {many:.2} with 40");
         assert!(many <= 2.0 * few, "{load:?}");
     }
+}
+
+pub(crate) async fn a_claim_returns_small_bodies_without_another_read(store: Store) {
+    let counting = Counting::new(&store.client);
+    let queue = Queue::declare(&counting, "q", LONG_TIMEOUT).await.unwrap();
+    let mut worker = queue.worker(&store.long_session().await);
+
+    for (bytes, expected_requests) in [(1, 3), (0, 2), (2, 2), (100_000, 2), (100_001, 3), (3, 3), (4, 2)] {
+        queue.put(&[Job::new(vec![b'x'; bytes])]).await.unwrap();
+        counting.requests.store(0, SeqCst);
+        let claims = worker.claim(1).await.unwrap();
+        assert_eq!((claims[0].body.len(), counting.requests.load(SeqCst)), (bytes, expected_requests));
+    }
+}
+
+pub(crate) async fn workers_with_different_batch_sizes_keep_the_order(store: Store) {
+    let queue = Queue::declare(&store.client, "q", LONG_TIMEOUT).await.unwrap();
+    let session = store.long_session().await;
+    let mut ids = Vec::new();
+    for _ in 0..8 {
+        ids.extend(queue.put(&vec![Job::default(); 64]).await.unwrap());
+    }
+
+    let done = Done::default();
+    let mut running = [1, 1, 2, 3, 5, 7, 21, 33, 64].map(|batch| worker(&queue, &session, batch, &done));
+    drive(&mut running, until_done(&queue, &done, ids.len())).await;
+    assert_claimed_once_in_order("q", &done, &ids);
 }
 
 pub(crate) async fn a_stuck_or_cancelled_waiter_keeps_no_job_waiting(store: Store) {
