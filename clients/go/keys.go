@@ -52,7 +52,7 @@ func watchValues(ctx context.Context, keys keyRange) iter.Seq2[map[string]string
 			last = maps.Clone(current)
 			return maps.Clone(current), true
 		}
-		watchNewest(ctx, keys, current, read, yield)
+		watchNewest(ctx, keys, &current, read, yield)
 	}
 }
 
@@ -64,19 +64,19 @@ type mirror interface {
 
 type valuesByKey map[string]string
 
-func (v valuesByKey) replace(keys snapshot) {
-	clear(v)
+func (v *valuesByKey) replace(keys snapshot) {
+	*v = make(valuesByKey, len(keys))
 	for key, kv := range keys {
-		v[key] = string(kv.Value)
+		(*v)[key] = string(kv.Value)
 	}
 }
 
-func (v valuesByKey) apply(events []*clientv3.Event) {
+func (v *valuesByKey) apply(events []*clientv3.Event) {
 	for _, event := range events {
 		if event.Type == clientv3.EventTypeDelete {
-			delete(v, string(event.Kv.Key))
+			delete(*v, string(event.Kv.Key))
 		} else {
-			v[string(event.Kv.Key)] = string(event.Kv.Value)
+			(*v)[string(event.Kv.Key)] = string(event.Kv.Value)
 		}
 	}
 }

@@ -1,7 +1,6 @@
 package conclave
 
 import (
-	"bytes"
 	"cmp"
 	"encoding/json"
 	"errors"
@@ -13,6 +12,8 @@ import (
 	"strconv"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/tidwall/gjson"
 )
 
 const maxRecordBytes = 64 << 10
@@ -78,38 +79,53 @@ func (i Instance) encode() (string, error) {
 
 // decodeInstance reads each field on its own, because other clients may store any JSON.
 func decodeInstance(value []byte) (Instance, bool) {
-	decoder := json.NewDecoder(bytes.NewReader(value))
-	decoder.UseNumber()
-	var record map[string]any
-	if len(value) > maxRecordBytes || !json.Valid(value) || decoder.Decode(&record) != nil {
+	if len(value) > maxRecordBytes || !gjson.ValidBytes(value) {
 		return Instance{}, false
 	}
 
 	instance := Instance{Weight: 1, Labels: map[string]string{}}
-	instance.Address, _ = record["Addr"].(string)
-	metadata, _ := record["Metadata"].(map[string]any)
-	instance.Zone, _ = metadata["zone"].(string)
-	healthy, _ := scalarText(metadata["healthy"])
-	instance.Unhealthy = metadata["healthy"] != nil && healthy != "true" && healthy != "1"
-
-	number, _ := metadata["weight"].(json.Number)
-	if weight, err := number.Float64(); err == nil && weight >= 0 && weight <= math.MaxUint32 && weight == math.Trunc(weight) {
-		instance.Weight = uint32(weight)
-		instance.Draining = weight == 0
-	}
-	labels, _ := metadata["labels"].(map[string]any)
-	for name, label := range labels {
-		if text, ok := scalarText(label); ok {
-			instance.Labels[name] = text
+	var metadata gjson.Result
+	for name, field := range gjson.Parse(strings.ToValidUTF8(string(value), "\uFFFD")).ForEach {
+		switch name.Str {
+		case "Addr":
+			instance.Address = field.Str
+		case "Metadata":
+			metadata = field
 		}
+	}
+	for name, field := range metadata.ForEach {
+		instance.setMetadata(name.Str, field)
 	}
 	return instance, instance.Address != ""
 }
 
-func scalarText(value any) (string, bool) {
-	switch value.(type) {
-	case string, json.Number, bool:
-		return fmt.Sprint(value), true
+func (i *Instance) setMetadata(name string, field gjson.Result) {
+	switch name {
+	case "zone":
+		i.Zone = field.Str
+	case "healthy":
+		healthy, _ := scalarText(field)
+		i.Unhealthy = field.Type != gjson.Null && healthy != "true" && healthy != "1"
+	case "weight":
+		if weight := field.Num; field.Type == gjson.Number && weight >= 0 && weight <= math.MaxUint32 && weight == math.Trunc(weight) {
+			i.Weight = uint32(weight)
+			i.Draining = weight == 0
+		}
+	case "labels":
+		for name, label := range field.ForEach {
+			if text, ok := scalarText(label); ok && field.IsObject() {
+				i.Labels[name.Str] = text
+			}
+		}
+	}
+}
+
+func scalarText(value gjson.Result) (string, bool) {
+	switch value.Type {
+	case gjson.String:
+		return value.Str, true
+	case gjson.Number, gjson.True, gjson.False:
+		return value.Raw, true
 	}
 	return "", false
 }

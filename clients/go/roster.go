@@ -45,6 +45,13 @@ func newRoster(service string) *roster {
 
 // replace adopts a new listing.
 func (r *roster) replace(keys snapshot) {
+	// Growing the maps would take a large part of the first listing's time.
+	if len(r.byKey)+len(r.unreported) == 0 {
+		r.byKey = make(map[string]*rosterEntry, len(keys))
+		r.byID = make(map[string][]*rosterEntry, len(keys))
+		r.unreported = make(map[string]*Instance, len(keys))
+	}
+
 	for key := range r.byKey {
 		if keys[key] == nil {
 			r.remove(key)

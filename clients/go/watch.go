@@ -133,14 +133,16 @@ func (r keyRange) list(ctx context.Context) (keys snapshot, revision int64, err 
 }
 
 func (r keyRange) readPages(ctx context.Context) (snapshot, int64, error) {
-	keys := snapshot{}
+	var keys snapshot
 	var revision int64
 	for from := r.first; ; {
 		page, err := get(ctx, r.kv, from, clientv3.WithRange(r.end), clientv3.WithLimit(pageKeys), clientv3.WithRev(revision))
 		if err != nil {
 			return nil, 0, err
 		}
-		revision = cmp.Or(revision, page.Header.Revision)
+		if keys == nil {
+			keys, revision = make(snapshot, page.Count), page.Header.Revision
+		}
 		for _, kv := range page.Kvs {
 			keys[string(kv.Key)] = kv
 			from = string(kv.Key) + "\x00"
