@@ -49,7 +49,12 @@ mod ports;
 mod proxied;
 mod startup;
 
-use std::{process::ExitCode, sync::Arc, thread, time::Duration};
+use std::{
+    process::ExitCode,
+    sync::{Arc, atomic::AtomicBool},
+    thread,
+    time::Duration,
+};
 
 use clap::CommandFactory;
 use conclave_api::{Departures, Signals};
@@ -77,7 +82,7 @@ use crate::{
 };
 use connection::{Settings, Wire};
 use front_ends::FrontEndSockets;
-use monitors::{catch_up, corruption, staleness};
+use monitors::{catch_up, corruption, leader, staleness};
 use ports::{
     descriptors,
     listen::{self, Port, non_client_limits},
@@ -92,9 +97,6 @@ use startup::{
     starting::Probes,
     tls_setup::TlsSetup,
 };
-
-/// Election timeouts without a leader before streams that require one are canceled (etcd's `maxNoLeaderCnt`).
-const LEADER_LOST_ELECTIONS: u32 = 3;
 
 /// Polling interval while a starting member waits for a leader. A sole voter needs a few polls.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -353,7 +355,8 @@ impl Server {
         let node = prepared.start()?;
         let (leader_lost, lost) = watch::channel(false);
         let (stopping, stop) = watch::channel(false);
-        let signals = Signals { leader_lost: lost, stopping: stop, departures: Arc::default() };
+        let awaits_first_leader = Arc::new(AtomicBool::new(true));
+        let signals = Signals { leader_lost: lost, awaits_first_leader, stopping: stop, departures: Arc::default() };
         Ok(Some(Self {
             config,
             sockets,
@@ -426,8 +429,8 @@ impl Server {
 
             // From here on, the workers answer on the member's ports.
             drop(self.probes);
-            corruption::start(&handle, self.peers.guard(), &self.config);
-            spawn_monitors(&self.node, &self.peers, handle, &self.config, self.leader_lost);
+            leader::track(&handle, self.config.election_timeout, &self.signals, self.leader_lost);
+            spawn_monitors(&self.node, &self.peers, handle, &self.config);
             accept_until_stopped(listeners, &self.node, &self.peers, &mut stop_signals).await
         }))?;
 
@@ -444,10 +447,10 @@ impl Server {
 }
 
 /// Starts the main thread's tasks that follow the member's status.
-fn spawn_monitors(node: &Node, peers: &Peers, handle: Handle, config: &Config, leader_lost: watch::Sender<bool>) {
+fn spawn_monitors(node: &Node, peers: &Peers, handle: Handle, config: &Config) {
+    corruption::start(&handle, peers.guard(), config);
     staleness::enforce(&handle, config.read_replica_max_staleness);
     tokio::task::spawn_local(catch_up::track(handle.clone(), config.election_timeout));
-    tokio::task::spawn_local(watch_leader(handle.clone(), config.election_timeout, leader_lost));
     tokio::task::spawn_local(log_when_ready(handle.clone(), config.clone()));
 
     let member_list = node.transport().member_list();
@@ -631,21 +634,6 @@ impl StopSignals {
             _ = self.terminate.recv() => "terminated",
             _ = self.interrupt.recv() => "interrupt",
         }
-    }
-}
-
-/// Notifies streams that require a leader when there has been none for too long.
-async fn watch_leader(handle: Handle, election_timeout: Duration, lost: watch::Sender<bool>) {
-    let mut timeouts_without_leader = 0;
-    loop {
-        tokio::time::sleep(election_timeout).await;
-        timeouts_without_leader = if handle.status().leader.is_none() { timeouts_without_leader + 1 } else { 0 };
-        let is_lost = timeouts_without_leader >= LEADER_LOST_ELECTIONS;
-        lost.send_if_modified(|lost| {
-            let has_changed = *lost != is_lost;
-            *lost = is_lost;
-            has_changed
-        });
     }
 }
 

@@ -24,6 +24,7 @@ const CORE_EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("crates/storage/src/engine/memory.rs", "rand_chacha", "the same"),
     ("crates/storage/src/engine/prefetch.rs", "HashMap", "a cache that is looked up by key, never walked"),
     ("crates/state/src/watch/groups.rs", "HashMap", "looked up by key on the hot path, never walked"),
+    ("crates/state/src/etcd_file/key_map.rs", "HashMap", "looked up by key; the one walk is sorted at once"),
     ("crates/state/src/watch/inbox.rs", "Instant", "bounds the watch thread's wait, and affects no result"),
 ];
 

@@ -18,6 +18,7 @@ use std::{
     future::poll_fn,
     pin::{Pin, pin},
     rc::Rc,
+    sync::atomic::Ordering,
     time::{Duration, Instant},
 };
 
@@ -357,6 +358,11 @@ impl Api {
         if self.handle.is_draining() && !is_about_this_member && metadata.moves_on_drain() {
             return Err(Error::Stopped.into());
         }
+        // etcd's client logs in again as soon as the shutdown ends its watch. The token would not outlast the restart,
+        // and the client gives up a watch whose new token is refused.
+        if method == Method::Authenticate && *self.signals.stopping.borrow() {
+            return Err(Status::new(Code::Unavailable, "conclave: the member is stopping"));
+        }
         // Clients choose their member with a health check, so for that the leader must also be within reach. Other
         // calls wait for the connection, because etcd's client gives up its leases on this error.
         let has_leader = match method {
@@ -364,9 +370,19 @@ impl Api {
             _ => status.leader.is_some(),
         };
         if metadata.require_leader && !has_leader && !is_removed() {
-            return Err(Error::NoLeader.into());
+            return Err(self.refusal_without_leader(method));
         }
         Ok(metadata)
+    }
+
+    /// etcd accepts no client before it has found a leader. Its clients end their watches on `NoLeader`, so a starting
+    /// member gives them an error that they retry.
+    fn refusal_without_leader(&self, method: Method) -> Status {
+        const STARTING: Status =
+            Status::new(Code::Unavailable, "conclave: the member is starting, and has found no leader yet");
+
+        let is_starting = self.signals.awaits_first_leader.load(Ordering::Relaxed);
+        if is_starting && method != Method::HealthCheck { STARTING } else { Error::NoLeader.into() }
     }
 
     /// Runs a unary method that [`Call::dispatch`] does not list.

@@ -43,7 +43,11 @@ mod tests;
 pub mod traces;
 mod wait_queue;
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{
+    rc::Rc,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use conclave_net::tls::Certificates;
 use conclave_node::{handle::Handle, metrics::Calls};
@@ -130,6 +134,8 @@ pub struct Limits {
 pub struct Signals {
     /// True once no leader has been known for three election timeouts (etcd's `maxNoLeaderCnt`).
     pub leader_lost: Receiver<bool>,
+    /// True from the member's start until it knows a leader.
+    pub awaits_first_leader: Arc<AtomicBool>,
     /// True once the member stops serving.
     pub stopping: Receiver<bool>,
     /// Moves sessions to other members before that.

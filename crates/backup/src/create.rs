@@ -4,11 +4,11 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use conclave_offline::census::Census;
 use conclave_state::snapshot::{InvalidSnapshot, StreamValidator};
-use ring::digest::{Context, SHA256};
 
 use super::{
     BackupError,
     cipher::Sealer,
+    digest::StoredDigest,
     location::{FOLLOW_UP_TIMEOUT, Location},
     manifest::{Manifest, ManifestInputs},
     name::{Name, Part},
@@ -44,7 +44,7 @@ pub struct BackupUpload {
     /// Encrypts the data if the location has keys, and otherwise passes it through.
     sealer: Sealer,
     /// Covers the stored (possibly encrypted) data, as `bytes` does.
-    digest: Context,
+    digest: StoredDigest,
     /// Counts the keys and other records, for the manifest.
     census: Census,
     bytes: u64,
@@ -63,7 +63,7 @@ impl BackupUpload {
             created,
             validator: StreamValidator::new(),
             sealer: location.keys.sealer(),
-            digest: Context::new(&SHA256),
+            digest: StoredDigest::new(&location.keys),
             census: Census::default(),
             bytes: 0,
             upload,
@@ -101,8 +101,8 @@ impl BackupUpload {
             self.abort().await;
             return Err(failure);
         }
-        let meta = match self.validator.finish(&mut |records| self.census.add_block(&records)) {
-            Ok(meta) => meta,
+        let (meta, file_digest) = match self.validator.finish(&mut |records| self.census.add_block(&records)) {
+            Ok(valid) => valid,
             Err(reason) => {
                 self.upload.abort().await;
                 return Err(invalid_snapshot(reason));
@@ -128,7 +128,7 @@ impl BackupUpload {
                 keys: self.census.keys,
                 counts: self.census.counts(),
                 bytes: self.bytes,
-                sha256: hex(self.digest.finish().as_ref()),
+                sha256: self.digest.finish(file_digest),
                 encrypted: self.location.keys.are_set(),
                 chain: self.source.chain,
                 lineage: self.source.lineage,
@@ -157,10 +157,6 @@ impl BackupUpload {
     pub async fn abort(self) {
         self.upload.abort().await;
     }
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn invalid_snapshot(reason: InvalidSnapshot) -> BackupError {

@@ -3,11 +3,10 @@
 use bytes::Bytes;
 use conclave_offline::census::{Census, Counts};
 use conclave_state::snapshot::{InvalidSnapshot, StreamValidator};
-use ring::digest::{Context, SHA256};
 
 use super::{
     BackupError, Defect,
-    create::hex,
+    digest::StoredDigest,
     location::{Location, Object},
     manifest::Manifest,
     name::{Name, Part},
@@ -42,7 +41,7 @@ pub async fn read<E: From<BackupError>>(
     }
 
     let mut validator = StreamValidator::new();
-    let mut digest = Context::new(&SHA256);
+    let mut digest = StoredDigest::new(&location.keys);
     let mut census = Census::default();
     let mut prefetch = fetch(location, &object, 0);
     let mut decryptor = location.keys.opener();
@@ -62,8 +61,9 @@ pub async fn read<E: From<BackupError>>(
     }
     prefetch.abort();
 
-    let meta = validator.finish(&mut |records| census.add_block(&records)).map_err(|error| damaged(&error))?;
-    if hex(digest.finish().as_ref()) != manifest.archive.sha256 {
+    let (meta, file_digest) =
+        validator.finish(&mut |records| census.add_block(&records)).map_err(|error| damaged(&error))?;
+    if digest.finish(file_digest) != manifest.archive.sha256 {
         return Err(damaged(&"its snapshot does not match the manifest's SHA-256").into());
     }
     let declared = (manifest.cluster.as_str(), manifest.revision, manifest.index, manifest.term, manifest.keys);

@@ -20,6 +20,7 @@
 
 mod cipher;
 mod cloud;
+mod digest;
 mod error;
 mod http_client;
 mod location;

@@ -154,7 +154,7 @@ impl Rocks {
         })
     }
 
-    /// Ingests sorted tables into an empty store by moving them, without copying or rewriting.
+    /// Ingests sorted tables into empty families by moving them, without copying or rewriting.
     pub(crate) fn ingest(&self, tables: &[(Family, PathBuf)]) {
         let mut moved = IngestExternalFileOptions::default();
         moved.set_move_files(true);
@@ -164,6 +164,7 @@ impl Rocks {
                 self.db()
                     .ingest_external_file_cf_opts(self.families.get_or_create(family), &moved, family_files)
                     .unwrap_or_else(|error| failed("ingest tables", &error));
+                self.has_heads.fetch_or(family == Family::Heads, Ordering::Relaxed);
             }
         }
     }

@@ -164,7 +164,7 @@ struct Replacement {
 }
 
 impl RawReplacement for Replacement {
-    fn add(&mut self, family: Family, key: &[u8], value: Bytes) {
+    fn add(&mut self, family: Family, key: &[u8], value: &[u8]) {
         self.tables.add(family, key, value);
     }
 
@@ -178,6 +178,10 @@ impl RawReplacement for Replacement {
 
     fn commit(self: Box<Self>) {
         self.stores.replace(self.tables).unwrap_or_else(|error| error.stop());
+    }
+
+    fn ingest(self: Box<Self>) {
+        self.stores.current().ingest(&self.tables.finish().unwrap_or_else(|error| error.stop()).0);
     }
 }
 

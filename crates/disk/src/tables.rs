@@ -16,7 +16,6 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-use bytes::Bytes;
 use conclave_storage::{
     engine::{EngineOptions, Family, OpenError},
     fs::removal,
@@ -38,16 +37,34 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Batches that may wait for the thread: as much data as one sync covers.
 const QUEUED_BATCHES: usize = 8;
 
-type Record = (Family, Vec<u8>, Bytes);
+/// A batch of records. They share one buffer, because memory is slow to free on another thread.
+#[derive(Default)]
+struct Records {
+    /// Each record's family, and the lengths of its key and value.
+    headers: Vec<(Family, usize, usize)>,
+    bytes: Vec<u8>,
+}
+
+impl Records {
+    fn iter(&self) -> impl Iterator<Item = (Family, &[u8], &[u8])> {
+        let mut rest = &self.bytes[..];
+        self.headers.iter().map(move |&(family, key_len, value_len)| {
+            let (key, value);
+            (key, rest) = rest.split_at(key_len);
+            (value, rest) = rest.split_at(value_len);
+            (family, key, value)
+        })
+    }
+}
+
 /// The only error is a full disk. Any other stops the process.
 type Outcome = Result<TableFiles, OpenError>;
 
 /// The handle of the writing thread. Dropping it deletes the tables.
 pub(crate) struct TableWriter {
-    batch: Vec<Record>,
-    batch_bytes: usize,
+    batch: Records,
     /// The queue to the thread, and its handle. `None` once the thread has ended.
-    running: Option<(SyncSender<Vec<Record>>, JoinHandle<Outcome>)>,
+    running: Option<(SyncSender<Records>, JoinHandle<Outcome>)>,
     /// The thread's result, once it has ended.
     outcome: Option<Outcome>,
 }
@@ -55,7 +72,7 @@ pub(crate) struct TableWriter {
 impl TableWriter {
     /// Several writers may share `dir`.
     pub(crate) fn start(dir: &Path, options: &EngineOptions, cache: &Cache) -> Result<Self, OpenError> {
-        let (queue, batches) = mpsc::sync_channel::<Vec<Record>>(QUEUED_BATCHES);
+        let (queue, batches) = mpsc::sync_channel::<Records>(QUEUED_BATCHES);
         let path = dir.to_owned();
         let options = options.clone();
         let cache = cache.clone();
@@ -63,7 +80,9 @@ impl TableWriter {
         let write = move || {
             with_path(&path, std::fs::create_dir_all(&path))?;
             let mut tables = Tables { dir: path, options, cache, open: None, files: TableFiles(Vec::new()) };
-            batches.iter().flatten().try_for_each(|(family, key, value)| tables.add(family, &key, &value))?;
+            for batch in batches {
+                batch.iter().try_for_each(|(family, key, value)| tables.add(family, key, value))?;
+            }
             tables.close()?;
             Ok(tables.files)
         };
@@ -71,22 +90,27 @@ impl TableWriter {
         let thread = thread::Builder::new().name("tables".to_owned()).spawn(move || write().map_err(stop_unless_full));
         let thread = with_path(dir, thread)?;
 
-        Ok(Self { batch: Vec::new(), batch_bytes: 0, running: Some((queue, thread)), outcome: None })
+        Ok(Self { batch: Records::default(), running: Some((queue, thread)), outcome: None })
     }
 
     /// Adds an entry. Keys must ascend within a family, and families must not interleave.
-    pub(crate) fn add(&mut self, family: Family, key: &[u8], value: Bytes) {
+    pub(crate) fn add(&mut self, family: Family, key: &[u8], value: &[u8]) {
         assert!(!matches!(self.outcome, Some(Ok(_))), "no entry is added to sealed tables");
-        self.batch_bytes += size_of::<Record>() + key.len() + value.len();
-        self.batch.push((family, key.to_vec(), value));
-        if self.batch_bytes >= BATCH_BYTES {
+        let Records { headers, bytes } = &mut self.batch;
+        if bytes.is_empty() {
+            // The last record overshoots the target.
+            bytes.reserve(BATCH_BYTES + BATCH_BYTES / 8);
+        }
+        headers.push((family, key.len(), value.len()));
+        bytes.extend_from_slice(key);
+        bytes.extend_from_slice(value);
+        if bytes.len() + size_of_val(&headers[..]) >= BATCH_BYTES {
             self.send();
         }
     }
 
     fn send(&mut self) {
         let batch = std::mem::take(&mut self.batch);
-        self.batch_bytes = 0;
 
         // After the thread has failed, records are discarded. `outcome` holds the error.
         let Some((queue, _)) = &self.running else { return };

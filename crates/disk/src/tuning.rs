@@ -90,6 +90,10 @@ pub(crate) fn store(options: &EngineOptions, cache: &Cache) -> Options {
     // One thread writes; concurrent inserts would only add overhead.
     store.set_allow_concurrent_memtable_write(false);
     store.set_max_open_files(options.max_open_files);
+    // RocksDB starts this many threads for each family, even an empty one. With a limit, it opens only a few tables.
+    if options.max_open_files >= 0 {
+        store.set_max_file_opening_threads(1);
+    }
 
     // Throttle background writes, which would delay Raft log syncs on the same disk.
     store.set_bytes_per_sync(WRITTEN_BACK_BYTES);
@@ -121,6 +125,8 @@ pub(crate) fn family(family: Family, options: &EngineOptions, cache: &Cache, flo
         // `count` has few keys, which are overwritten constantly. The memtable remembers where it last inserted each
         // key, so it can insert the next version there without a search.
         Family::Count => "memtable_insert_with_hint_prefix_extractor=rocksdb.Noop",
+        // A batch is sorted, so the search for a znode's place starts at that of the one before it in its table.
+        Family::Zk => "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.1",
         // RocksDB rewrites a file that overlaps none in a lower level as soon as older views are gone, to zero its
         // sequence numbers. That applies to every new file of these families, although most of their data is deleted
         // within the day. So delay that rewrite by a day, given in seconds.

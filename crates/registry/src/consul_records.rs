@@ -128,14 +128,24 @@ impl Entry {
     #[must_use]
     pub fn read(view: &ReadView, key: &[u8]) -> Option<Self> {
         let stored = Table::Values.get(view, key)?;
-        Some(Self {
+        let entry = Self {
             key: stored.key.slice(Table::Values.prefix().len()..),
             value: stored.value,
-            meta: Table::Meta.record_since(view, key, stored.create_revision).unwrap_or_default(),
-            session: Table::Holders.record_since(view, key, stored.create_revision),
             create_index: stored.create_revision,
             modify_index: stored.mod_revision,
-        })
+            ..Self::default()
+        };
+        Some(entry.with_records(view))
+    }
+
+    /// Adds what is stored beside the value: the flags and the lock.
+    #[must_use]
+    pub fn with_records(self, view: &ReadView) -> Self {
+        Self {
+            meta: Table::Meta.record_since(view, &self.key, self.create_index).unwrap_or_default(),
+            session: Table::Holders.record_since(view, &self.key, self.create_index),
+            ..self
+        }
     }
 }
 

@@ -37,8 +37,10 @@ pub(crate) fn read(
     environment: &[(OsString, OsString)],
     warn: &mut dyn FnMut(String),
 ) -> Result<Read, Failure> {
-    let command = with_environment(help::grouped(help::concise(tree())), environment);
-    let mut matches = match match_line(&command, &line.into_iter().collect::<Vec<_>>()) {
+    let line: Vec<_> = line.into_iter().collect();
+    let needed = Cli::command().mut_subcommands(|command| summary_unless_named(command, &line));
+    let command = with_environment(help::grouped(help::concise(complete(needed))), environment);
+    let mut matches = match match_line(&command, &line) {
         Ok(matches) => matches,
         Err(error) => return explain(&error),
     };
@@ -60,8 +62,9 @@ pub(crate) fn read(
 /// In `service register -- NAME ADDRESS`, the `--` only ends the flags, but clap takes the rest for a program. Such a
 /// line lacks an argument, and is parsed again as one that has no program.
 fn match_line(command: &Command, line: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let may_register = command.find_subcommand("service").is_some_and(Command::has_subcommands);
     match command.clone().try_get_matches_from(line) {
-        Err(error) if error.kind() == ErrorKind::MissingRequiredArgument => command
+        Err(error) if may_register && error.kind() == ErrorKind::MissingRequiredArgument => command
             .clone()
             .mut_subcommand("service", |service| service.mut_subcommand("register", without_program))
             .try_get_matches_from(line)
@@ -78,7 +81,22 @@ fn without_program(command: Command) -> Command {
 
 /// All commands, with flags that behave like Go's.
 pub(crate) fn tree() -> Command {
-    help::with_examples(with_go_syntax(Cli::command()))
+    complete(Cli::command())
+}
+
+fn complete(root: Command) -> Command {
+    help::with_examples(with_go_syntax(root))
+}
+
+/// Reduces a command that no word of `line` could select to its entry in the main help. Preparing the flags of all
+/// commands would take a large part of a short command's time.
+fn summary_unless_named(command: Command, line: &[OsString]) -> Command {
+    let is_abbreviated = |name: &str| line.iter().any(|word| name.as_bytes().starts_with(word.as_encoded_bytes()));
+    if is_abbreviated(command.get_name()) || command.get_all_aliases().any(is_abbreviated) {
+        return command;
+    }
+    let name: &'static str = command.get_name().to_owned().leak();
+    Command::new(name).about(command.get_about().cloned().unwrap_or_default())
 }
 
 /// Reads a line of an interactive command, which has no global flags.

@@ -7,7 +7,7 @@ use crate::{
     cli::{Compaction, Globals, int64_in},
     client::Repeat,
     failure::{Failure, code},
-    print::emit,
+    print::{Progress, emit},
 };
 
 pub(super) async fn run(globals: &Globals, args: &Compaction) -> Result<(), Failure> {
@@ -16,8 +16,10 @@ pub(super) async fn run(globals: &Globals, args: &Compaction) -> Result<(), Fail
     };
     let revision = int64_in(revision, 10).map_err(|reason| Failure::new(code::ERROR, reason))?;
     let mut client = Invocation::new(globals)?.client();
+    let progress = Progress::begin("compacting");
     let deadline = if args.physical { rewrite_deadline(globals, &mut client).await } else { client.deadline() };
     let request = pb::CompactionRequest { revision, physical: args.physical };
     rpc!(client, by deadline, Repeat::No, KvClient.compact, request)?;
+    progress.end();
     emit(format!("compacted revision {revision}\n").as_bytes())
 }

@@ -9,7 +9,7 @@ use crate::{
     cli::{Defrag, Globals},
     client::{Client, Deadline, Repeat},
     failure::{Failure, code},
-    print::{duration, emit},
+    print::{Progress, duration, emit},
 };
 
 /// Rewriting a large store takes far longer than the default `--command-timeout`.
@@ -30,8 +30,10 @@ pub(super) async fn run(globals: &Globals, args: &Defrag) -> Result<(), Failure>
     for target in endpoint::targets(&invocation, args.cluster).await? {
         let mut client = endpoint::member_client(&invocation, target);
         let started = Instant::now();
+        let progress = Progress::begin(&format!("defragmenting {}", client.endpoint()));
         let deadline = rewrite_deadline(globals, &mut client).await;
         let response = rpc!(client, by deadline, Repeat::No, MaintenanceClient.defragment, pb::DefragmentRequest {});
+        progress.end();
         let elapsed = duration(started.elapsed());
         let name = client.endpoint();
         match response {

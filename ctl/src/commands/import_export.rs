@@ -9,7 +9,7 @@ use super::{restore, snapshot::AtomicFile};
 use crate::{
     cli::{Export, Globals, Import},
     failure::{Failure, code},
-    print::{emit, humanize},
+    print::{Progress, emit, humanize},
 };
 
 pub(super) fn import(globals: &Globals, command: Import) -> Result<(), Failure> {
@@ -75,10 +75,12 @@ pub(super) fn export(Export::EtcdSnapshot { file, data_dir }: &Export) -> Result
     let revision = applied.revision;
     // A large state is sorted in temporary files beside the output. The output is named `FILE.part` until `finish`.
     let temp_dir = file.with_file_name(".");
+    let progress = Progress::begin("exporting");
     let export = state.export(applied, &temp_dir);
     let mut part = AtomicFile::begin(file)?;
     let bytes = export.bytes();
     export.write(&mut part.file).map_err(|error| failed(&format_args!("{}: {error}", file.display())))?;
     part.finish()?;
+    progress.end();
     emit(format!("Snapshot saved at {}: revision {revision}, {}\n", file.display(), humanize(bytes)).as_bytes())
 }

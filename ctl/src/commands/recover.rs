@@ -20,7 +20,7 @@ use crate::{
     cli::{Globals, Recover},
     client::{Client, Endpoint},
     failure::{Failure, code},
-    print::emit,
+    print::{Progress, emit},
 };
 
 /// Timeout for probing another member.
@@ -64,7 +64,9 @@ pub(super) async fn run(globals: &Globals, args: &Recover) -> Result<(), Failure
     }
 
     let bump = args.bump_revision.map_or(Bump::ToClock, Bump::By);
+    let progress = Progress::begin("recovering");
     let recovered = recovery.run(bump).map_err(|error| failure(&error))?;
+    progress.end();
     let Recovered { cluster, member, origin } = &recovered;
     let mut text = format!(
         "member {:x} of cluster {:x} is now member {:x}, the only one of the new cluster {:x}\n",

@@ -61,7 +61,6 @@ pub(super) fn verify_file(file: &Path, skip_hash_check: bool) -> Result<Source, 
     let checked = Source::check(file, skip_hash_check, &mut |bytes_read, total| {
         progress.show(bytes_read, total.saturating_sub(bytes_read))
     });
-    progress.end();
     checked.map_err(|error| failure(&error.into()))
 }
 
@@ -94,7 +93,6 @@ pub(super) fn with_progress(
     let outcome = restore(&mut |stage, bytes_done, total| {
         progress.report(|| format!("{stage:?}: {} of {}", humanize(bytes_done), humanize(total)));
     });
-    progress.end();
     outcome.map_err(|error| failure(&error))
 }
 

@@ -149,8 +149,7 @@ impl OpenSession {
     /// Waits until the session is not close to expiry. Just after an outage, little protected time may be left, and a
     /// program that started then would get SIGTERM at once.
     async fn wait_until_protected(&self) {
-        // A timeout of zero tests the condition without waiting for it.
-        while timeout(Duration::ZERO, self.session.unprotected_within(self.ttl / SIGTERM_TTL_DIVISOR)).await.is_ok() {
+        while self.session.state() != State::Alive || self.protected_for() <= self.ttl / SIGTERM_TTL_DIVISOR {
             sleep(PROTECTION_POLL_INTERVAL).await;
         }
     }

@@ -3,6 +3,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::Write,
+    num::NonZero,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
@@ -14,6 +15,7 @@ use conclave_wire::{
     etcdserverpb::{self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient},
 };
 use ring::digest::{Context, SHA256};
+use rustix::fs::{Advice, fadvise};
 use tonic::Code;
 
 use super::{Invocation, restore, rpc, serializable};
@@ -29,7 +31,7 @@ const DIGEST_BYTES: usize = 32;
 /// The data before the digest is a multiple of this size.
 const ALIGNMENT: u64 = 512;
 /// Maximum unsynced bytes, so that members on the same disk do not stall on a large sync.
-const SYNC_BYTES: usize = 1 << 20;
+const SYNC_BYTES: usize = 8 << 20;
 
 pub(super) async fn run(globals: &Globals, command: Snapshot) -> Result<(), Failure> {
     match command {
@@ -132,6 +134,7 @@ async fn fetch(
     allow_stale: bool,
     file: &mut File,
 ) -> Result<String, Failure> {
+    let mut progress = Progress::begin("waiting for the snapshot");
     let mut client = invocation.client();
     // The command timeout covers connecting, but not the download.
     let deadline = client.deadline();
@@ -148,7 +151,6 @@ async fn fetch(
 
     let mut writer = HashingWriter::new(file);
     let mut version = String::new();
-    let mut progress = Progress::new();
     loop {
         let chunk = chunks.message().await.map_err(|status| {
             failed(format!("could not write snapshot: {}", crate::client::status_text(&status))).caused_by(&status)
@@ -167,7 +169,6 @@ async fn fetch(
         writer.add(&chunk.blob)?;
         progress.show(writer.bytes, chunk.remaining_bytes);
     }
-    progress.end();
     writer.finish()?;
     Ok(version)
 }
@@ -188,19 +189,23 @@ impl<'a> HashingWriter<'a> {
     }
 
     fn add(&mut self, blob: &[u8]) -> Result<(), Failure> {
-        self.bytes += blob.len() as u64;
         let to_failure = |error| failed(format!("could not write snapshot: {error}"));
         self.file.write_all(blob).map_err(to_failure)?;
+        // This advice makes Linux start to write the pages, so that the sync finds little left to do.
+        let _ = fadvise(&*self.file, self.bytes, NonZero::new(blob.len() as u64), Advice::DontNeed);
+        self.bytes += blob.len() as u64;
         self.unsynced += blob.len();
         if self.unsynced >= SYNC_BYTES {
             self.file.sync_data().map_err(to_failure)?;
             self.unsynced = 0;
         }
 
-        self.tail.extend_from_slice(blob);
-        let ready = self.tail.len().saturating_sub(DIGEST_BYTES);
-        self.digest.update(&self.tail[..ready]);
-        self.tail.drain(..ready);
+        let ready = (self.tail.len() + blob.len()).saturating_sub(DIGEST_BYTES);
+        let ready_in_tail = ready.min(self.tail.len());
+        let (ready_in_blob, held_back) = blob.split_at(ready - ready_in_tail);
+        self.digest.update(self.tail.drain(..ready_in_tail).as_slice());
+        self.digest.update(ready_in_blob);
+        self.tail.extend_from_slice(held_back);
         Ok(())
     }
 

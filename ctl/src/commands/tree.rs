@@ -11,7 +11,7 @@ use super::{Invocation, Span, bytes, pages::Pages};
 use crate::{
     cli::{Globals, Tree},
     failure::Failure,
-    print::{Format, Paint, Palette, display, emit, humanize},
+    print::{Format, Paint, Palette, Progress, display, emit, humanize},
 };
 
 /// Bounds the depth, because a key can have a million components.
@@ -42,9 +42,14 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
         keys_only,
     );
     let prefix = bytes(prefix);
+    let mut progress = Progress::new();
+    let mut keys_read = 0_u64;
     while let Some(kv) = pages.next().await? {
         builder.add(&kv.key[prefix.len()..], &separator, kv.value.len() as u64);
+        keys_read += 1;
+        progress.report(|| format!("{keys_read} keys read"));
     }
+    progress.end();
 
     if format == Format::Json {
         let mut tree = json(&builder.root, args.sizes);

@@ -6,7 +6,7 @@
 //! *Invariants*
 //!
 //! - Every response is a variant of [`Printable`], so each format must handle it.
-//! - A response is fully formatted before it is written, so output is never partial.
+//! - Nothing is written while receiving or formatting a response can still fail, so output is never partial.
 //!
 //! Errors are printed by `failure`, and the cluster summary by `commands::status`.
 
@@ -39,6 +39,9 @@ pub(crate) use table::draw;
 pub(crate) use users::Users;
 
 use crate::failure::{Failure, code};
+
+/// Long output is collected into writes of about this size.
+pub(crate) const WRITE_BYTES: usize = 64 << 10;
 
 /// Prints a warning on the standard error, which may be a terminal that has closed.
 pub(crate) fn warn(text: impl std::fmt::Display) {
@@ -152,7 +155,7 @@ impl Printer {
         let mut out = Vec::new();
         let is_supported = match self.format {
             Format::Simple => {
-                simple::write(self, response, &mut out);
+                simple::write(self, response, &mut out)?;
                 true
             }
             Format::Fields => fields::write(self.hex, response, &mut out),
@@ -172,10 +175,11 @@ impl Printer {
 
 /// Writes to standard output and flushes.
 pub(crate) fn emit(bytes: &[u8]) -> Result<(), Failure> {
-    let mut out = io::stdout().lock();
-    out.write_all(bytes)?;
-    out.flush()?;
-    Ok(())
+    progress::hidden(|| {
+        let mut out = io::stdout().lock();
+        out.write_all(bytes)?;
+        Ok(out.flush()?)
+    })
 }
 
 /// Writes the raw message. For lease responses, writes only the header, as etcdctl does.

@@ -115,7 +115,7 @@ pub(crate) fn finish(error: Option<impl Display>) {
 
 /// Ignores errors, because standard error may be a terminal that has closed.
 fn write(line: &str) {
-    let _ = io::stderr().write_all(line.as_bytes());
+    let _ = super::progress::hidden(|| io::stderr().write_all(line.as_bytes()));
 }
 
 /// A closed output is no reason to stop.

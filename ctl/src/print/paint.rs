@@ -1,6 +1,6 @@
 //! Terminal colours, disabled by NO_COLOR.
 
-use std::{ffi::OsString, io::IsTerminal};
+use std::{ffi::OsString, fmt, io::IsTerminal};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Paint {
@@ -30,6 +30,16 @@ impl Palette {
 
     pub(crate) fn paint(self, paint: Paint, text: &str) -> String {
         if self.has_colours { format!("\x1b[{}m{text}\x1b[0m", paint as u8) } else { text.to_owned() }
+    }
+
+    /// Appends a painted line to `out`.
+    pub(crate) fn write_line(self, paint: Paint, text: fmt::Arguments<'_>, out: &mut String) {
+        if self.has_colours {
+            out.push_str(&self.paint(paint, &text.to_string()));
+        } else {
+            fmt::write(out, text).expect("writing to a String cannot fail");
+        }
+        out.push('\n');
     }
 }
 

@@ -1,23 +1,68 @@
-//! A progress indicator, shown only on a terminal.
+//! The progress of a long command, as one line on standard error that rewrites itself.
+//!
+//! The line appears only on a terminal, and only once the work has lasted for [`DELAY`]. A thread draws it, so that its
+//! clock runs on while the command waits for a member or a disk. `emit` and `notice` erase it before they print.
 
 use std::{
-    io::IsTerminal,
+    io::{self, IsTerminal, Write},
+    sync::{Mutex, MutexGuard, Once, PoisonError},
+    thread,
     time::{Duration, Instant},
 };
 
 use super::humanize;
 
-/// Minimum interval between updates.
-const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
+/// Shorter work shows nothing.
+const DELAY: Duration = Duration::from_millis(500);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
+const ERASE: &str = "\r\x1b[K";
+/// A line that has wrapped cannot be erased, so the terminal must cut off a long one.
+const WRAP_OFF: &str = "\x1b[?7l";
+const WRAP_ON: &str = "\x1b[?7h";
 
+/// The last report of any [`Progress`], until that ends.
+static LINE: Mutex<Option<Line>> = Mutex::new(None);
+
+struct Line {
+    text: String,
+    started: Instant,
+    is_drawn: bool,
+}
+
+impl Line {
+    fn draw(&mut self) {
+        let elapsed = self.started.elapsed();
+        if elapsed >= DELAY {
+            write(&format!("{ERASE}{WRAP_OFF}{} ({} s){WRAP_ON}", self.text, elapsed.as_secs()));
+            self.is_drawn = true;
+        }
+    }
+
+    fn erase(&mut self) {
+        if std::mem::take(&mut self.is_drawn) {
+            write(ERASE);
+        }
+    }
+}
+
+/// One piece of long work. Dropping it erases its line.
 pub(crate) struct Progress {
-    last_printed: Option<Instant>,
-    terminal: bool,
+    started: Instant,
+    last_report: Option<Instant>,
+    is_on_terminal: bool,
 }
 
 impl Progress {
     pub(crate) fn new() -> Self {
-        Self { last_printed: None, terminal: std::io::stderr().is_terminal() }
+        let is_on_terminal = io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb");
+        Self { started: Instant::now(), last_report: None, is_on_terminal }
+    }
+
+    /// Shows `text` until the first report. That is enough for work that cannot tell how far it is.
+    pub(crate) fn begin(text: &str) -> Self {
+        let mut progress = Self::new();
+        progress.report(|| text.to_owned());
+        progress
     }
 
     /// Shows the progress of a transfer. `done` and `remaining` are in bytes.
@@ -25,18 +70,60 @@ impl Progress {
         self.report(|| format!("{} of {}", humanize(done), humanize(done + remaining)));
     }
 
-    /// Replaces the progress line, at most once per `UPDATE_INTERVAL`. `\x1b[K` erases the rest of the previous text.
+    /// Replaces the line's text. This is cheap enough to call for every key, because `text` rarely runs.
     pub(crate) fn report(&mut self, text: impl FnOnce() -> String) {
-        if self.terminal && self.last_printed.is_none_or(|displayed| displayed.elapsed() >= UPDATE_INTERVAL) {
-            eprint!("\r{}\x1b[K", text());
-            self.last_printed = Some(Instant::now());
+        if !self.is_on_terminal || self.last_report.is_some_and(|last| last.elapsed() < UPDATE_INTERVAL) {
+            return;
         }
+        self.last_report = Some(Instant::now());
+
+        let text = text();
+        let mut line = line();
+        let is_drawn = line.as_ref().is_some_and(|line| line.is_drawn);
+        *line = Some(Line { text, started: self.started, is_drawn });
+        start_drawing();
     }
 
-    /// Erases the progress line.
+    /// Erases the line, until the next report.
     pub(crate) fn end(&self) {
-        if self.last_printed.is_some() {
-            eprint!("\r\x1b[K");
+        if self.last_report.is_some() {
+            line().take().iter_mut().for_each(Line::erase);
         }
     }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+/// Runs `print` with the line erased. If a pager blocks it, the line stays away from the pager's screen.
+pub(super) fn hidden<T>(print: impl FnOnce() -> T) -> T {
+    // Without a line, release the lock: a blocked stream must not hold up the other one.
+    let mut held = Some(line()).filter(|line| line.is_some());
+    held.iter_mut().filter_map(|line| line.as_mut()).for_each(Line::erase);
+    print()
+}
+
+fn line() -> MutexGuard<'static, Option<Line>> {
+    LINE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn start_drawing() {
+    static STARTED: Once = Once::new();
+    STARTED.call_once(|| {
+        // Without the thread, the command only lacks its progress.
+        let _ = thread::Builder::new().name("progress".to_owned()).spawn(|| {
+            loop {
+                thread::sleep(UPDATE_INTERVAL);
+                line().iter_mut().for_each(Line::draw);
+            }
+        });
+    });
+}
+
+/// Ignores errors, because the terminal may have closed.
+fn write(text: &str) {
+    let _ = io::stderr().write_all(text.as_bytes());
 }

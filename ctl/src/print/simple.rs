@@ -4,11 +4,21 @@ use std::fmt::Write as _;
 
 use conclave_wire::{etcdserverpb as pb, mvccpb};
 
-use super::{Printable, Printer, hash_rows, member_rows, status_rows};
+use super::{Printable, Printer, WRITE_BYTES, emit, hash_rows, member_rows, status_rows};
+use crate::failure::Failure;
 
-pub(super) fn write(printer: Printer, reply: &Printable, out: &mut Vec<u8>) {
+/// Prints most of a long range at once, because filling new memory with a copy of it takes longer than the writes.
+pub(super) fn write(printer: Printer, reply: &Printable, out: &mut Vec<u8>) -> Result<(), Failure> {
     match reply {
-        Printable::Get(response) => response.kvs.iter().for_each(|kv| key_value(printer, kv, out)),
+        Printable::Get(response) => {
+            for kv in &response.kvs {
+                if out.len() >= WRITE_BYTES {
+                    emit(out)?;
+                    out.clear();
+                }
+                key_value(printer, kv, out);
+            }
+        }
         Printable::Put(response) => put(printer, response, out),
         Printable::Del(response) => delete(printer, response, out),
         Printable::Txn(response) => txn(printer, response, out),
@@ -36,6 +46,7 @@ pub(super) fn write(printer: Printer, reply: &Printable, out: &mut Vec<u8>) {
         Printable::Users(users) => out.extend_from_slice(users.simple().as_bytes()),
         other => write_line(&sentence(other), out),
     }
+    Ok(())
 }
 
 fn write_line(text: &str, out: &mut Vec<u8>) {

@@ -116,6 +116,8 @@ struct Caller {
 struct Inbound {
     reader: Reader<ReadEnd>,
     write: WriteEnd,
+    /// A ping was answered in the current [`POLL_INTERVAL`].
+    has_answered_ping: bool,
 }
 
 impl Inbound {
@@ -132,7 +134,7 @@ impl Inbound {
                 (Reader::with_buffered(read, first), write)
             }
         };
-        Ok(Self { reader, write })
+        Ok(Self { reader, write, has_answered_ping: false })
     }
 
     async fn read_hello(&mut self) -> Result<pb::Hello, WireError> {
@@ -239,6 +241,7 @@ impl Inbound {
         let mut last_frame = Instant::now();
         let mut messages = Vec::new();
         let mut sent_roster = None;
+        let mut has_confirmed_roster = false;
         loop {
             tokio::select! {
                 frame = self.reader.frame() => {
@@ -273,11 +276,16 @@ impl Inbound {
                         self.send_roster(context, &mut sent_roster).await?;
                     }
                     let received = self.reader.take_received_bytes();
+                    let has_answered_ping = std::mem::take(&mut self.has_answered_ping);
                     if received > 0 {
                         last_received = Instant::now();
                         Stats::add(&outbox.traffic.received_bytes, received);
-                        // On a slow network a ping may queue behind megabytes, so treat any data as a ping.
-                        self.pong(NO_PING)?;
+                        // On a slow network a ping may queue behind megabytes, so treat any data as a ping. The
+                        // first such pong also tells the peer that no roster is outstanding.
+                        if !has_answered_ping || !has_confirmed_roster {
+                            self.pong(NO_PING)?;
+                            has_confirmed_roster = is_proven.get();
+                        }
                     } else if last_received.elapsed() > context.timing.receive_idle_timeout() {
                         return Err(WireError::TimedOut);
                     }
@@ -317,7 +325,10 @@ impl Inbound {
                 }
                 Ok(())
             }
-            frame::Kind::Ping(ping) if ping.number != NO_PING => self.pong(ping.number),
+            frame::Kind::Ping(ping) if ping.number != NO_PING => {
+                self.has_answered_ping = true;
+                self.pong(ping.number)
+            }
             _ => Err(WireError::Unexpected("wrong frame type for this connection")),
         }
     }

@@ -49,11 +49,12 @@ pub use reader::encoding;
 
 /// Handles any request routed to gRPC, valid or not.
 ///
-/// Unless it is rejected, a call takes one of three paths:
+/// Unless it is rejected, a call takes one of four paths:
 ///
 /// - A unary key-value call on Conclave's own HTTP/2 stack skips tonic, if its message arrived in one frame.
 /// - Any other unary call goes through `services::unary`.
-/// - A streaming call goes through `services::streaming`.
+/// - A session on that stack skips tonic's encoder, which would add to the cost of each heartbeat.
+/// - Any other streaming call goes through `services::streaming`.
 ///
 /// Every call allocates the returned future, so it must be small. This is therefore no `async fn`: the headers are
 /// handled before the future is created, and tonic's state is boxed separately.
@@ -68,8 +69,9 @@ pub fn serve(
         Err((http, status)) => return boxed(async move { reject(http, &status) }),
     };
 
-    let may_skip_tonic = matches!(body, Incoming::Own(_))
-        && matches!(method, Method::Range | Method::Put | Method::Txn | Method::DeleteRange);
+    let is_own_stack = matches!(body, Incoming::Own(_));
+    let may_skip_tonic =
+        is_own_stack && matches!(method, Method::Range | Method::Put | Method::Txn | Method::DeleteRange);
     let mut reader = Reader::new(body, api.max_message_bytes(), encoding(&parts.headers), method.shape());
     reader.charge_to(&api, &connection);
 
@@ -92,6 +94,9 @@ pub fn serve(
                 }
             }
         }),
+        Ok(call) if is_own_stack && method == Method::LockSession => {
+            boxed(async move { stream(Body::direct(call.stream(Box::pin(Messages::from_reader(reader)), deadline))) })
+        }
         Ok(call) => boxed(services::streaming(call, reader, deadline)),
         Err(status) => boxed(async move {
             // Responding while the client is still sending would reset the stream.

@@ -1,4 +1,4 @@
-//! A read replica notices that it has lost the leader, and bounds the age of the data that it serves.
+//! A member without a leader sends its clients away, and a read replica bounds the age of the data that it serves.
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
@@ -70,4 +70,25 @@ async fn a_replica_without_a_leader_sends_its_clients_away() -> Result<()> {
     cluster.members[VOTER].server.as_ref().context("the voter is not running")?.pause(false)?;
     eventually("a read", async || read_locally(&cluster, BOUNDED).await).await?;
     eventually("a watch", async || watch(cluster.client(UNBOUNDED).await?, true).await).await.map(drop)
+}
+
+/// etcd's client ends a watch on `etcdserver: no leader`, but retries any other unavailable member.
+#[tokio::test]
+async fn a_starting_member_does_not_report_a_lost_leader() -> Result<()> {
+    let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
+    (0..3).try_for_each(|n| cluster.kill(n))?;
+    let is_refused_with = async |cluster: &Cluster, text: &str| {
+        let error = watch(cluster.client(0).await?, true).await.err().context("the watch was created")?;
+        let status: tonic::Status = error.downcast()?;
+        ensure!(status.code() == tonic::Code::Unavailable && status.message().contains(text), "{status}");
+        Ok(())
+    };
+
+    cluster.spawn(0)?;
+    eventually("a refusal at the start", async || is_refused_with(&cluster, "the member is starting").await).await?;
+
+    cluster.spawn(1)?;
+    eventually("a write", async || cluster.ctl(0, &["put", "key", "value"])).await?;
+    cluster.kill(1)?;
+    eventually("a refusal afterwards", async || is_refused_with(&cluster, "etcdserver: no leader").await).await
 }

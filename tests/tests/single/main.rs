@@ -23,6 +23,7 @@ mod mirror;
 mod mirror_recipes;
 mod pauses;
 mod postgres;
+mod progress;
 mod proxies;
 mod proxy_namespace;
 mod restarts;

@@ -96,7 +96,7 @@ pub(crate) fn describe(session: &HeldSession, process: &ClientProcess) -> LockCl
         host: shorten(&process.host),
         pid: process.pid,
         program: shorten(&process.program),
-        user: session.metadata.caller.as_ref().map(|caller| shorten(&caller.user)).unwrap_or_default(),
+        user: session.metadata().caller.as_ref().map(|caller| shorten(&caller.user)).unwrap_or_default(),
         ..Default::default()
     }
 }

@@ -87,7 +87,7 @@ impl Context {
         let is_resumed = session.stream > 1;
         Self {
             api: Rc::clone(api),
-            metadata: session.metadata.clone(),
+            metadata: session.metadata().clone(),
             session: session.id,
             stream: session.stream,
             key_prefix: Bytes::copy_from_slice(&start.key_prefix),

@@ -82,7 +82,7 @@ pub(crate) async fn run(
         session.set_standby(locks.only_waits());
         let response = tokio::select! {
             biased;
-            // Drives the lease's renewals, and completes only if the session ends or fails.
+            // Completes only if the session ends or fails.
             ended = session.run() => Some(codec::encode(&with_status(ended?))),
             event = locks.next_event() => {
                 let event = event.map_err(|error| session.detach(error))?;

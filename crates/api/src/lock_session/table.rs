@@ -5,6 +5,7 @@
 //! one by sending its acquisitions again. A *sweep* then deletes the session's other lock keys.
 
 use std::{
+    cell::Cell,
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
     sync::Arc,
@@ -16,6 +17,7 @@ use conclave_state::{
     memory::{Charge, Pool},
 };
 use conclave_wire::conclave::v1::{AcquireLock, LockEvent, ReleaseLock, StartSession, lock_event::State};
+use futures::FutureExt;
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinSet,
@@ -70,6 +72,8 @@ pub(super) struct Table {
     last_release: u64,
     /// Each returns a final event, or the error that ends the stream.
     tasks: JoinSet<Result<LockEvent, Error>>,
+    /// How many of `tasks` have ended.
+    ended_tasks: Rc<Cell<usize>>,
     /// The events that are not final: waiting and held.
     progress: mpsc::UnboundedReceiver<Box<LockEvent>>,
 }
@@ -78,17 +82,23 @@ impl Table {
     pub(super) fn new(api: &Rc<Api>, session: &HeldSession, start: &StartSession) -> Self {
         let (sender, progress) = mpsc::unbounded_channel();
         let context = Rc::new(Context::new(api, session, start, sender));
-        let mut tasks = JoinSet::new();
-        tasks.spawn_local(fail_if_stale(Rc::clone(&context), session.lease_ttl()));
-        Self {
-            context,
+        let mut table = Self {
+            context: Rc::clone(&context),
             entries: BTreeMap::new(),
             held: BTreeSet::new(),
             bytes: 0,
             last_release: FIRST_SWEEP,
-            tasks,
+            tasks: JoinSet::new(),
+            ended_tasks: session.unread_events(),
             progress,
-        }
+        };
+        table.spawn(fail_if_stale(context, session.lease_ttl()));
+        table
+    }
+
+    fn spawn(&mut self, task: impl Future<Output = Result<LockEvent, Error>> + 'static) {
+        let ended_tasks = Rc::clone(&self.ended_tasks);
+        self.tasks.spawn_local(task.inspect(move |_| ended_tasks.update(|count| count + 1)));
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -121,7 +131,7 @@ impl Table {
                     self.bytes_to_charge(&request).map(|bytes| self.context.api.memory.force(Pool::Watches, bytes));
                 self.insert(&request, release_tx, memory);
                 self.record_if_held(request.id, &last_event);
-                self.tasks.spawn_local(acquisition.resume(waiter, last_event));
+                self.spawn(acquisition.resume(waiter, last_event));
             } else {
                 events.push(final_event(request.id, State::Lost));
             }
@@ -129,7 +139,7 @@ impl Table {
 
         // Only now are all the keys known that the client still wants.
         let context = Rc::clone(&self.context);
-        self.tasks.spawn_local(async move { sweep::run(&context).await.map(|never| match never {}) });
+        self.spawn(async move { sweep::run(&context).await.map(|never| match never {}) });
         Ok(events)
     }
 
@@ -150,7 +160,7 @@ impl Table {
 
         let (release_tx, release_rx) = oneshot::channel();
         self.insert(&request, release_tx, memory);
-        self.tasks.spawn_local(Acquisition::new(&self.context, &request, release_rx).start(permit, self.last_release));
+        self.spawn(Acquisition::new(&self.context, &request, release_rx).start(permit, self.last_release));
         Ok(None)
     }
 
@@ -185,7 +195,7 @@ impl Table {
 
         self.entries.insert(id, Entry { bytes: 0, release: Release::Pending(FIRST_SWEEP), _memory: None });
         let context = Rc::clone(&self.context);
-        self.tasks.spawn_local(async move {
+        self.spawn(async move {
             context.wait_for_releases_through(FIRST_SWEEP).await;
             Ok(released)
         });
@@ -203,6 +213,7 @@ impl Table {
             }
             Some(ended) = self.tasks.join_next() => ended.unwrap_or(Err(Error::Stopped))?,
         };
+        self.ended_tasks.update(|count| count - 1);
         self.held.remove(&event.id);
         if let Some(entry) = self.entries.remove(&event.id) {
             self.bytes -= entry.bytes;

@@ -29,6 +29,7 @@ pub(crate) mod range_stream;
 pub(crate) mod reflection;
 pub(crate) mod registry;
 pub(crate) mod session;
+mod session_renewal;
 pub(crate) mod session_streams;
 mod slices;
 pub(crate) mod snapshot;

@@ -292,10 +292,16 @@ impl Numbers {
         self.add_varint(tag, length as u64);
     }
 
-    fn add_varint(&mut self, tag: u8, number: u64) {
+    fn add_varint(&mut self, tag: u8, mut number: u64) {
         self.bytes[self.len] = tag;
-        encode_varint(number, &mut &mut self.bytes[self.len + 1..]);
-        self.len += 1 + encoded_len_varint(number);
+        let mut end = self.len + 1;
+        while number >= 0x80 {
+            self.bytes[end] = number as u8 | 0x80;
+            number >>= 7;
+            end += 1;
+        }
+        self.bytes[end] = number as u8;
+        self.len = end + 1;
     }
 
     /// Writes the numbers so far and then a field of bytes. If `bytes` is empty, writes nothing and keeps the numbers.

@@ -8,7 +8,7 @@
 //! While renewals are late (`state::session::SessionLoad`), the member creates no session, and still resumes any.
 
 use std::{
-    pin::Pin,
+    cell::Cell,
     rc::Rc,
     sync::atomic::Ordering::Relaxed,
     time::{Duration, Instant},
@@ -24,11 +24,11 @@ use conclave_state::{
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::v1::{HoldResponse, Open, SessionStream};
 use futures::future::OptionFuture;
-use tokio::time::timeout;
 
 use super::{
     departures::Turn,
     lease,
+    session_renewal::renew_if_due,
     session_streams::{Phase, StreamState},
 };
 use crate::{
@@ -36,13 +36,6 @@ use crate::{
     pipeline::{metadata::Metadata, status::Status},
     policy::identification::Credential,
 };
-
-/// A renewal may wait for this many election timeouts, or for a third of the TTL if that is longer. The client then
-/// needs the remaining time to resume at another member.
-const RENEWAL_ELECTIONS: u32 = 2;
-
-/// Renewals are late if they take the election timeout divided by this. The member then sends each of them again.
-const LATE_DIVISOR: u64 = 2;
 
 /// Clients recognize the start of this text, and back off as they do for `--max-leases`.
 const FULL: Status = Status::new(
@@ -56,25 +49,15 @@ const SILENT: Status =
 /// The `beat` of a response that answers no heartbeat.
 const NO_BEAT: u64 = 0;
 
-/// Yields the extended hold, or `None` if the lease has ended.
-type Renewal = Pin<Box<dyn Future<Output = Result<Option<Hold>, Error>>>>;
-
 /// A session that a stream holds. Dropping it counts as a broken stream, and starts the grace period.
 pub(crate) struct HeldSession {
     api: Rc<Api>,
-    /// Remembers the caller, because the stream may outlive its token.
-    pub(crate) metadata: Metadata,
     pub(crate) id: LeaseId,
     /// The client numbers a session's streams from 1. Only the end of the newest one starts the grace period.
     pub(crate) stream: u64,
     state: Rc<StreamState>,
     /// The status at the last check of the caller's access.
     auth_status: auth::Status,
-    /// The renewal in progress. `renew_if_due` only creates it, and it advances only while `run` is polled. It is kept
-    /// here so that cancelling `run`, as each incoming message does, does not cancel the renewal.
-    renewal: Option<Renewal>,
-    /// When the latest renewal was requested.
-    requested_ms: u64,
     /// `None` if the client needs no login at a restarted member, because it has a certificate or a signed token.
     departure: Option<Turn>,
 }
@@ -115,26 +98,24 @@ impl HeldSession {
         let departure = password_user.map(|caller| api.signals.departures.join(&caller.user));
 
         let name = SessionStream { session: id.0, stream };
-        let state = Rc::new(StreamState::new(name, &metadata, started, hold, phase, ends_with_promise));
+        let state = Rc::new(StreamState::new(name, metadata, started, hold, phase, ends_with_promise));
         api.session_streams.insert(api, &state);
         api.handle.with_session_load(|load, _| load.add_session());
-        let mut held = Self {
-            api: Rc::clone(api),
-            metadata,
-            id,
-            stream,
-            state,
-            auth_status,
-            renewal: None,
-            requested_ms,
-            departure,
-        };
-        held.renew_if_due();
-        Ok(held)
+        renew_if_due(api, &state);
+        Ok(Self { api: Rc::clone(api), id, stream, state, auth_status, departure })
+    }
+
+    pub(crate) fn metadata(&self) -> &Metadata {
+        &self.state.metadata
+    }
+
+    /// Returns the count of events that wait for the stream. Their producers add to it, and the stream subtracts.
+    pub(crate) fn unread_events(&self) -> Rc<Cell<usize>> {
+        Rc::clone(&self.state.unread_events)
     }
 
     pub(crate) fn lease_ttl(&self) -> Duration {
-        Duration::from_millis(self.state.hold.get().terms().lease_ttl_ms().unsigned_abs())
+        self.state.lease_ttl()
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -149,9 +130,9 @@ impl HeldSession {
     }
 
     /// Responds to a heartbeat. Only heartbeats renew the session, because a suspended client may keep its stream open.
-    pub(crate) fn heartbeat(&mut self, number: u64) -> HoldResponse {
+    pub(crate) fn heartbeat(&self, number: u64) -> HoldResponse {
         self.state.promises.borrow_mut().record_heartbeat(self.state.now_ms());
-        self.renew_if_due();
+        renew_if_due(&self.api, &self.state);
         self.status(number)
     }
 
@@ -167,11 +148,11 @@ impl HeldSession {
 
     /// Counts a heartbeat for the other streams that it names, and returns the `safe_ms` of each.
     pub(crate) fn share_heartbeat(&self, others: &[SessionStream]) -> Vec<i64> {
-        others.iter().map(|name| self.api.session_streams.share_heartbeat(&self.state, *name)).collect()
+        others.iter().map(|name| self.api.session_streams.share_heartbeat(&self.api, &self.state, *name)).collect()
     }
 
     pub(crate) async fn close(&mut self) -> Result<HoldResponse, Error> {
-        lease::revoke_by_id(&self.api, &self.metadata, self.id).await?;
+        lease::revoke_by_id(&self.api, self.metadata(), self.id).await?;
         Ok(self.end())
     }
 
@@ -181,14 +162,14 @@ impl HeldSession {
         cause.into()
     }
 
-    /// Completes renewals until the session ends, and returns its last status. It is safe to cancel.
+    /// Waits until the session ends, and returns its last status. It is safe to cancel.
     pub(crate) async fn run(&mut self) -> Result<HoldResponse, Status> {
         loop {
             tokio::select! {
                 () = self.api.auth_changes.until_other_than(self.auth_status) => {
                     self.auth_status = self.api.auth_changes.status();
                     // The permissions on the session's keys are checked with each renewal.
-                    if let Err(error) = self.api.check_access(&self.metadata, &state::Request::AnyUser) {
+                    if let Err(error) = self.api.check_access(self.metadata(), &state::Request::AnyUser) {
                         return Err(self.detach(error));
                     }
                 }
@@ -196,55 +177,18 @@ impl HeldSession {
                     if self.state.is_revoked.get() {
                         return Ok(self.end());
                     }
-                    self.renew_if_due();
+                    if let Some(error) = self.state.failure.take() {
+                        return Err(self.detach(error));
+                    }
+                    renew_if_due(&self.api, &self.state);
                 }
                 // The stream is not detached, so dropping it reports the break.
                 () = self.state.promise_runs_out() => return Err(SILENT),
                 Some(()) = OptionFuture::from(self.departure.as_mut().map(Turn::begins)) => {
                     return Err(self.detach(Error::Stopped));
                 }
-                Some(renewed) = OptionFuture::from(self.renewal.as_mut()) => {
-                    self.renewal = None;
-                    self.record_delay();
-                    match renewed {
-                        Ok(Some(hold)) => self.state.hold.set(hold),
-                        Ok(None) => return Ok(self.end()),
-                        // A cluster that is busy now may recover by the next heartbeat.
-                        Err(Error::RequestTooManyRequests) => {}
-                        Err(error) => return Err(self.detach(error)),
-                    }
-                }
             }
         }
-    }
-
-    fn renew_if_due(&mut self) {
-        if self.renewal.is_some() || !self.state.is_renewal_due() {
-            return;
-        }
-
-        let requested_ms = self.state.now_ms();
-        self.requested_ms = requested_ms;
-        let Self { id, stream, .. } = *self;
-        let hold = self.state.hold.get();
-        let api = Rc::clone(&self.api);
-        let metadata = self.metadata.clone();
-        let patience = (self.lease_ttl() / 3).max(api.limits.election_timeout * RENEWAL_ELECTIONS);
-        let renewal = async move {
-            api.authorize_session(&metadata, id).await?;
-            let Some(ttl_ms) = api.handle.session_renew(id, stream, hold.pace(requested_ms)).await? else {
-                return Ok(None);
-            };
-            Ok(Some(Hold::renewed(hold.terms(), requested_ms, ttl_ms)))
-        };
-        self.renewal = Some(Box::pin(async move { timeout(patience, renewal).await.unwrap_or(Err(Error::Timeout)) }));
-    }
-
-    /// Adds the renewal that has just ended to the member's load. It must precede the update of the hold.
-    fn record_delay(&self) {
-        let Some(delay_ms) = self.state.hold.get().delay_ms(self.requested_ms, self.state.now_ms()) else { return };
-        let limit_ms = self.api.limits.election_timeout.as_millis() as u64 / LATE_DIVISOR;
-        self.api.handle.with_session_load(|load, now_ms| load.record(now_ms, delay_ms, limit_ms));
     }
 
     fn end(&mut self) -> HoldResponse {
@@ -255,6 +199,10 @@ impl HeldSession {
 
 impl Drop for HeldSession {
     fn drop(&mut self) {
+        // A renewal that followed the report of the break would restore the full TTL.
+        if let Some(renewal) = self.state.renewal.take() {
+            renewal.abort();
+        }
         self.api.session_streams.remove(&self.state);
         self.api.handle.with_session_load(|load, _| load.remove_session());
 

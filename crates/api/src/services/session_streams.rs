@@ -1,7 +1,7 @@
 //! The session streams of one runtime, and the work that they share.
 //!
 //! A heartbeat on one stream can name others of its connection, and then counts for them too. One task follows the
-//! revocations for all streams. A resting stream therefore runs only to renew its lease.
+//! revocations for all streams. A resting stream therefore runs only for its own heartbeats.
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,14 +13,16 @@ use std::{
 
 use conclave_node::runtime::revocations::{Revocations, Revoked};
 use conclave_state::{
+    error::Error,
     lease,
     session::{Hold, Promises},
 };
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::v1::SessionStream;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, task::AbortHandle};
 
-use crate::{Api, ConnectionState, pipeline::metadata::Metadata};
+use super::session_renewal::renew_if_due;
+use crate::{Api, pipeline::metadata::Metadata};
 
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(500);
 const CHECKS_BEFORE_YIELD: usize = 64;
@@ -35,9 +37,9 @@ pub(super) enum Phase {
 
 /// The part of a stream's state that other tasks use.
 pub(super) struct StreamState {
-    name: SessionStream,
-    connection: Option<ConnectionState>,
-    user: Option<String>,
+    pub(super) name: SessionStream,
+    /// Remembers the caller, because the stream may outlive its token.
+    pub(super) metadata: Metadata,
     started: Instant,
     /// Until when the leader keeps the session, and when to renew it, in milliseconds since `started`.
     pub(super) hold: Cell<Hold>,
@@ -46,14 +48,20 @@ pub(super) struct StreamState {
     is_grant_applied: Cell<bool>,
     pub(super) is_revoked: Cell<bool>,
     pub(super) promises: RefCell<Promises>,
-    /// Wakes the stream when its lease was revoked, or another stream's heartbeat found its renewal due.
+    /// The task of the renewal in progress.
+    pub(super) renewal: RefCell<Option<AbortHandle>>,
+    /// The error of a renewal, with which the stream must end.
+    pub(super) failure: Cell<Option<Error>>,
+    /// The final events of locks, and the errors, that the stream has yet to take.
+    pub(super) unread_events: Rc<Cell<usize>>,
+    /// Wakes the stream when its lease was revoked, or a renewal has failed or is left to it.
     pub(super) attention: Notify,
 }
 
 impl StreamState {
     pub(super) fn new(
         name: SessionStream,
-        metadata: &Metadata,
+        metadata: Metadata,
         started: Instant,
         hold: Hold,
         phase: Phase,
@@ -61,16 +69,22 @@ impl StreamState {
     ) -> Self {
         Self {
             name,
-            connection: metadata.connection_state.clone(),
-            user: metadata.caller.as_ref().map(|caller| caller.user.clone()),
+            metadata,
             started,
             hold: Cell::new(hold),
             phase: Cell::new(phase),
             is_grant_applied: Cell::new(false),
             is_revoked: Cell::new(false),
             promises: RefCell::new(Promises::new(hold.terms(), ends_with_promise, elapsed_ms(started))),
+            renewal: RefCell::default(),
+            failure: Cell::new(None),
+            unread_events: Rc::default(),
             attention: Notify::new(),
         }
+    }
+
+    pub(super) fn lease_ttl(&self) -> Duration {
+        Duration::from_millis(self.hold.get().terms().lease_ttl_ms().unsigned_abs())
     }
 
     pub(super) fn now_ms(&self) -> u64 {
@@ -95,23 +109,27 @@ impl StreamState {
         if self.phase.get() == Phase::Held { self.hold.get().safe_ms(self.now_ms()).cast_signed() } else { 0 }
     }
 
-    pub(super) fn is_renewal_due(&self) -> bool {
-        self.now_ms() >= self.hold.get().renew_ms()
-    }
-
     /// A heartbeat proves only its own connection, and a proxy's connection carries the streams of many users.
     fn may_speak_for(&self, other: &Self) -> bool {
-        let connections = self.connection.as_ref().zip(other.connection.as_ref());
-        self.user == other.user && connections.is_some_and(|(own, others)| own.is_same(others))
+        let connections = self.metadata.connection_state.as_ref().zip(other.metadata.connection_state.as_ref());
+        self.user() == other.user() && connections.is_some_and(|(own, others)| own.is_same(others))
+    }
+
+    fn user(&self) -> Option<&str> {
+        self.metadata.caller.as_ref().map(|caller| caller.user.as_str())
     }
 
     fn check_lease(&self, api: &Api) {
         if lease::get(&api.handle.read_view().view, LeaseId(self.name.session)).is_some() {
             self.is_grant_applied.set(true);
         } else if self.is_grant_applied.get() {
-            self.is_revoked.set(true);
-            self.attention.notify_one();
+            self.record_revocation();
         }
+    }
+
+    pub(super) fn record_revocation(&self) {
+        self.is_revoked.set(true);
+        self.attention.notify_one();
     }
 }
 
@@ -163,7 +181,7 @@ impl SessionStreams {
     }
 
     /// Counts a heartbeat of `sender` for the stream `name`. Returns that stream's `safe_ms`, or 0 if it does not count.
-    pub(super) fn share_heartbeat(&self, sender: &StreamState, name: SessionStream) -> i64 {
+    pub(super) fn share_heartbeat(&self, api: &Rc<Api>, sender: &StreamState, name: SessionStream) -> i64 {
         let by_name = self.by_name.borrow();
         let Some([stream]) = by_name.get(&ordered(name)).map(Vec::as_slice) else { return 0 };
         if !sender.may_speak_for(stream) || stream.is_revoked.get() {
@@ -173,7 +191,11 @@ impl SessionStreams {
             return 0;
         }
 
-        if stream.is_renewal_due() {
+        // A client that does not read a stream could miss the loss of a lock. That stream cannot run, and so must not
+        // be renewed from here.
+        if stream.unread_events.get() == 0 && stream.failure.get().is_none() {
+            renew_if_due(api, stream);
+        } else {
             stream.attention.notify_one();
         }
         stream.safe_ms()

@@ -197,7 +197,12 @@ pub(super) fn on_a_watched_member<F: Future>(
         let calls = Arc::new(Calls::new(Method::ALL.len()));
         let (leader_lost, lost) = watch::channel(false);
         let (stopping, stop) = watch::channel(false);
-        let signals = Signals { leader_lost: lost, stopping: stop, departures: Arc::default() };
+        let signals = Signals {
+            leader_lost: lost,
+            awaits_first_leader: Arc::default(),
+            stopping: stop,
+            departures: Arc::default(),
+        };
         let (readers, passwords) = (Arc::new(Readers::start(1).unwrap()), Arc::new(Passwords::start(4, 1).unwrap()));
         let memory = conclave_state::memory::Budget::unlimited();
         let common = Common {
@@ -632,6 +637,15 @@ fn the_start_of_a_shutdown_is_not_a_lost_leader() {
 
         client.stopping.send_replace(true);
         assert_eq!(replies.status().await, ("14".to_owned(), "etcdserver: server stopped".to_owned()));
+    });
+}
+
+#[test]
+fn a_stopping_member_issues_no_token() {
+    on_a_member(|client| async move {
+        client.stopping.send_replace(true);
+        let (_requests, mut replies) = client.open("/etcdserverpb.Auth/Authenticate", &[]).await;
+        assert_eq!(replies.status().await, ("14".to_owned(), "conclave: the member is stopping".to_owned()));
     });
 }
 

@@ -60,7 +60,7 @@ impl Batch {
     }
 
     /// Requires that no key with this prefix was put after `view`.
-    pub(super) fn require_no_put_since(&mut self, view: &ReadView, prefix: &Bytes) {
+    pub(crate) fn require_no_put_since(&mut self, view: &ReadView, prefix: &Bytes) {
         let next_revision = view.position.revision.next().0;
         let compare = is(prefix, CompareTarget::Mod, TargetUnion::ModRevision(next_revision));
         self.compares.push(Compare { result: CompareResult::Less.into(), range_end: prefix_end(prefix), ..compare });

@@ -212,11 +212,17 @@ pub(super) fn read_tree(
     permissions: &Permissions,
     meter: &mut ReadMeter,
 ) -> Vec<Entry> {
+    // Most trees have no flags or locks, which saves two lookups for each key.
+    let mut has_records = false;
+    mvcc::browse(&view.view, &[Table::Holders.range(prefix), Table::Meta.range(prefix)], &mut |_| {
+        has_records = true;
+        Browse::Stop
+    });
+
     let mut entries = Vec::new();
     browse(view, &[Table::Values.range(prefix)], meter, |row, meter| {
-        let key = Table::Values.name(row.key);
-        if permissions.allow_key(Access::Read, key)
-            && let Some(entry) = Entry::read(view, key)
+        if permissions.allow_key(Access::Read, Table::Values.name(row.key))
+            && let Some(entry) = entry_of(view, row, has_records)
         {
             let fits = meter.hold(memory_bytes(&entry));
             if fits {
@@ -226,6 +232,19 @@ pub(super) fn read_tree(
         Browse::Next
     });
     entries
+}
+
+fn entry_of(view: &ReadView, row: KeyInfo<'_>, may_have_records: bool) -> Option<Entry> {
+    let key = Table::Values.name(row.key);
+    let Some(value) = row.inline_value else { return Entry::read(view, key) };
+    let entry = Entry {
+        key: Bytes::copy_from_slice(key),
+        value: Bytes::copy_from_slice(value),
+        create_index: row.create.0,
+        modify_index: row.modified.0,
+        ..Entry::default()
+    };
+    Some(if may_have_records { entry.with_records(view) } else { entry })
 }
 
 /// Lists keys, each cut after the first separator that follows the prefix.

@@ -43,7 +43,11 @@ pub(super) async fn end(handle: &Handle, session: &Session) -> Result<(), Error>
             return Ok(());
         }
         let committed = match Table::Alive.get(&view, &session.id) {
-            Some(alive) => ending.invalidate(&view, alive.lease).await?,
+            Some(alive) => {
+                let (invalidated, ()) =
+                    tokio::join!(biased; ending.invalidate(&view, alive.lease), ending.delete_if_without_keys(&view));
+                invalidated?
+            }
             None => ending.release_some(&view).await?,
         };
         conflicts = if committed { 0 } else { conflicts + 1 };
@@ -71,6 +75,20 @@ impl Ending<'_> {
         let mut batch = Batch::default();
         batch.delete(Table::Alive.key(&self.session.id));
         self.commit(view, Kind::Txn(batch.into_request())).await
+    }
+
+    /// Sends the last step together with the first, so that both can share one sync. It has an effect only if the
+    /// session is invalid by then, and has locked no key meanwhile. Otherwise, the usual steps follow.
+    async fn delete_if_without_keys(&self, view: &ReadView) {
+        let held = held_key(&self.session.id, b"");
+        if mvcc::count_in(&view.view, &[KeyRange::parse(&held, &prefix_end(&held))]) > 0 {
+            return;
+        }
+
+        let (mut batch, _) = self.plan_batch(view);
+        batch.require_modified_at(&Table::Alive.key(&self.session.id), 0);
+        batch.require_no_put_since(view, &held);
+        let _ = self.commit(view, Kind::Txn(batch.into_request())).await;
     }
 
     /// Returns whether the command committed. Quotas are waived, so that they cannot keep a session's keys locked.

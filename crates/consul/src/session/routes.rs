@@ -129,12 +129,17 @@ impl Consul {
         let request = batch.into_request();
         self.access.charge_write_rates([Table::Sessions.key(&session.id)])?;
 
-        if lease != NO_LEASE {
-            let grant = LeaseGrant { id: lease, ttl_ms: (ttl * TTL_FACTOR).as_millis() as i64 };
-            // If the grant has no effect, the transaction below finds no lease, and stores nothing.
-            propose(handle, view, Kind::LeaseGrant(grant), Quotas::Enforced).await?;
+        let store = propose(handle, view, Kind::Txn(request), Quotas::Enforced);
+        if lease == NO_LEASE {
+            return Ok(store.await?.is_some());
         }
-        Ok(propose(handle, view, Kind::Txn(request), Quotas::Enforced).await?.is_some())
+
+        // Both usually share one sync. If the grant has no effect or comes second, the transaction finds no lease, and
+        // stores nothing.
+        let grant = Kind::LeaseGrant(LeaseGrant { id: lease, ttl_ms: (ttl * TTL_FACTOR).as_millis() as i64 });
+        let (granted, stored) = tokio::join!(biased; propose(handle, view, grant, Quotas::Enforced), store);
+        granted?;
+        Ok(stored?.is_some())
     }
 
     /// A successful renewal of the lease proves that the session is valid, however old this member's view is.

@@ -41,7 +41,7 @@ fn scans_match_the_model_in_old_and_new_views() {
             if round % 600 == 0 {
                 model = (0..keys).step_by(7).collect();
                 let mut replacement = engine.replacement();
-                model.iter().for_each(|n: &u32| replacement.add(&Key::Cur(&n.to_be_bytes()), Bytes::new()));
+                model.iter().for_each(|n: &u32| replacement.add(Family::Cur, &n.to_be_bytes(), &[]));
                 engine.replace(replacement);
             } else {
                 let [deletes, puts] = [keys / 6, 3].map(|max| {

@@ -27,7 +27,7 @@ fn fresh(engine: &Engine, before: &Model) -> (Replacement, Model) {
     }
     let mut replacement = engine.replacement();
     for ((family, key), value) in &model {
-        replacement.add(&scripted_key(*family, key), value.clone());
+        replacement.add(*family, &scripted_key(*family, key).bytes(), value);
     }
     (replacement, model)
 }
@@ -123,7 +123,7 @@ fn an_abandoned_replacement_frees_its_tables_and_affects_no_other() {
     let before = filled(&engine, &mut ChaCha8Rng::seed_from_u64(3));
     let mut abandoned = engine.replacement();
     // More than the queue holds, so a table exists afterwards.
-    (0..12).for_each(|number| abandoned.add(&Key::Cur(&[number]), vec![number; 1 << 20].into()));
+    (0..12).for_each(|number| abandoned.add(Family::Cur, &[number], &vec![number; 1 << 20]));
     let (replacement, after) = fresh(&engine, &before);
     engine.replace(replacement);
     let tables = || std::fs::read_dir(dir.path().join("tables")).unwrap().count();
@@ -144,7 +144,7 @@ fn a_get_reads_only_a_part_of_a_large_filter() {
     let engine = crate::open(dir.path(), &EngineOptions { block_cache_bytes: 200_000, ..small() }).unwrap();
     let mut replacement = engine.replacement();
     for number in 0..200_000_u32 {
-        replacement.add(&Key::Cur(&number.to_be_bytes()), Bytes::from_static(b"v"));
+        replacement.add(Family::Cur, &number.to_be_bytes(), b"v");
     }
     engine.replace(replacement);
     let (view, before) = (engine.view(), bytes_read());

@@ -130,8 +130,11 @@ impl Handle {
         }
 
         // A sole member need not confirm its leadership, so it answers at once unless an unapplied entry affects the
-        // lease.
-        if shared.reads_are_local() && shared.pending_queries.is_independent(&shared.lessor, op, id, shared.applied()) {
+        // lease. A shortened lease may be due before the Raft thread's rest ends, so that query goes to the thread.
+        if shared.reads_are_local()
+            && !matches!(op, LeaseOp::Shorten { .. })
+            && shared.pending_queries.is_independent(&shared.lessor, op, id, shared.applied())
+        {
             let now_ms = shared.now_ms();
             let renews = op.renews();
             let found = shared.lessor.with_deadlines_for(op, shared.term(), |expiry| {

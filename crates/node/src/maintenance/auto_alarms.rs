@@ -25,7 +25,7 @@ use conclave_state::{
     members,
     mvcc::ReadView,
 };
-use conclave_storage::fs::LogIo;
+use conclave_storage::{fs::LogIo, types::LogIndex};
 use conclave_wire::conclave::raft::v1::{self as entry, Caller, command::Kind};
 use prost::Message as _;
 
@@ -35,6 +35,22 @@ use crate::{handle::Handle, runtime::shared::Shared, stages::raft::RaftStage};
 /// How long an alarm that names a learner or read replica lasts. An administrator can raise one, and old data can
 /// hold one. The delay lets the named member see it and verify its data.
 const NON_VOTER_ALARM_MS: u64 = 1_000;
+
+/// The alarms at an applied index. Scanning their table would be much of the work of a member without writes.
+#[derive(Debug, Default)]
+pub(crate) struct AlarmCache {
+    applied: Option<LogIndex>,
+    alarms: Vec<Alarm>,
+}
+
+impl AlarmCache {
+    fn in_view(&mut self, view: &ReadView) -> Vec<Alarm> {
+        if self.applied.replace(view.applied) != Some(view.applied) {
+            self.alarms = alarm::all(&view.view);
+        }
+        self.alarms.clone()
+    }
+}
 
 /// The command that clears an alarm, and its caller. Only root may clear alarms while authentication is enabled.
 fn clear(alarm: Alarm, view: &ReadView) -> (Kind, Option<Caller>) {
@@ -75,7 +91,7 @@ impl<Io: LogIo> RaftStage<Io> {
         }
 
         let view = self.shared.published.load_full();
-        let alarms = alarm::all(&view.view);
+        let alarms = self.alarms.in_view(&view);
         let is_raised = alarms.contains(&Alarm::DISKS_FULL);
         let (command, caller) = match (self.driver.quorum_has_space(now_ms), is_raised) {
             (Some(false), false) => (proposer::raise(Alarm::DISKS_FULL), None),
@@ -99,7 +115,9 @@ impl<Io: LogIo> RaftStage<Io> {
             let is_own = member == self.shared.identity.member;
             status.leader.is_some() && (is_own || (status.leading && !self.driver.is_in_contact(member, now_ms)))
         };
-        let active: Vec<_> = alarm::all(&view.view)
+        let active: Vec<_> = self
+            .alarms
+            .in_view(&view)
             .into_iter()
             .filter(|alarm| alarm.kind == alarm::Kind::NO_SPACE && members::get(&view.view, alarm.member).is_some())
             .map(|Alarm { member, .. }| ActiveAlarm { member, may_clear: may_clear(member) })

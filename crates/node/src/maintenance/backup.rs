@@ -1,14 +1,15 @@
 //! Streams a backup of the whole state from a low-priority thread, no faster than the client reads it.
 
 use std::{
-    io::{self, BufWriter, Write},
+    io::{self, Write},
     sync::Arc,
+    thread,
 };
 
 use bytes::Bytes;
 use conclave_replica::throttle::QUANTUM_BYTES;
 use conclave_state::{
-    etcd_file::Export,
+    etcd_file::Measurement,
     snapshot::{SnapshotMeta, SnapshotWriter, TrailerBuilder},
     state::Point,
 };
@@ -18,7 +19,10 @@ use conclave_storage::{
 };
 use tokio::sync::mpsc;
 
-use crate::runtime::{shared::Shared, thread::spawn_background};
+use crate::runtime::{
+    shared::Shared,
+    thread::{run_as, spawn_background},
+};
 
 /// Response metadata of `Admin.Archive`: comma-separated fingerprints of the members' *incarnations*, the random
 /// numbers that identify their data directories.
@@ -69,6 +73,7 @@ impl Backup {
 }
 
 /// The sending side of a backup. Writes fail once the reader is gone.
+#[derive(Clone)]
 struct BackupSender {
     channel: mpsc::Sender<(Bytes, u64)>,
     remaining: u64,
@@ -103,9 +108,19 @@ impl BackupSender {
     }
 
     fn write_etcd_file(mut self, view: View, point: Point) -> io::Result<()> {
-        let export = Export::measure(view, point, &self.shared.temp_dir.clone(), &mut |bytes| self.throttle(bytes));
+        let measurement = Measurement::new(view, point, &self.shared.temp_dir);
+        // The client has nothing to do until the length is known, so a second thread helps. It inherits the low priority.
+        // If it cannot start, this one measures everything.
+        thread::scope(|scope| {
+            let (measurement, mut helper) = (&measurement, self.clone());
+            let help = move || run_as("backup", || measurement.run(&mut |bytes| helper.throttle(bytes)));
+            let _ = thread::Builder::new().name("backup".to_owned()).spawn_scoped(scope, help);
+            measurement.run(&mut |bytes| self.throttle(bytes));
+        });
+
+        let export = measurement.finish();
         self.remaining = export.bytes();
-        export.write(&mut BufWriter::with_capacity(ETCD_CHUNK_BYTES, self)).inspect_err(|error| {
+        export.write(&mut ChunkWriter { sender: self, chunk: Vec::new() }).inspect_err(|error| {
             // A broken pipe only means that the client has gone.
             if error.kind() != io::ErrorKind::BrokenPipe {
                 tracing::error!(target: "conclave", %error, "cannot complete the snapshot");
@@ -133,13 +148,25 @@ impl BackupSender {
     }
 }
 
-impl Write for BackupSender {
+/// Collects a file in etcd's format into messages. Unlike a `BufWriter`, it hands over its buffer without a copy.
+struct ChunkWriter {
+    sender: BackupSender,
+    chunk: Vec<u8>,
+}
+
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let chunk = &bytes[..bytes.len().min(ETCD_CHUNK_BYTES)];
-        self.send(Bytes::copy_from_slice(chunk)).map(|()| chunk.len())
+        if self.chunk.len() == ETCD_CHUNK_BYTES {
+            self.flush()?;
+        }
+        let free_bytes = ETCD_CHUNK_BYTES - self.chunk.len();
+        let taken = &bytes[..bytes.len().min(free_bytes)];
+        self.chunk.reserve_exact(free_bytes);
+        self.chunk.extend_from_slice(taken);
+        Ok(taken.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        if self.chunk.is_empty() { Ok(()) } else { self.sender.send(std::mem::take(&mut self.chunk).into()) }
     }
 }

@@ -5,7 +5,7 @@
 //! - No member discards a state that the others need, or keeps serving one that a majority contradicts (`integrity`).
 //! - A member without a vote raises no alarm, and an alarm that names it does not last (`auto_alarms`).
 
-mod auto_alarms;
+pub(crate) mod auto_alarms;
 pub mod backup;
 pub(crate) mod compaction_hashes;
 pub(crate) mod compare;

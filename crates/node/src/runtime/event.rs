@@ -38,7 +38,7 @@ pub(crate) enum Event {
     LeaseResponses(Vec<AddressedResponse>),
     /// Leases were revoked, and more have expired.
     MoreLeasesExpired,
-    /// The applied index has advanced while proposals waited for that.
+    /// The applied index has advanced while the driver waited for that.
     Applied,
     /// The disk has space to delete the keys of these leases, which expired in that term.
     ExpiryAdmitted(Term, LeaseExpire),

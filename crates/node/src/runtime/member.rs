@@ -209,6 +209,7 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftS
         housekeeping: housekeeping(&config, identity),
         is_upgraded,
         digest_comparison: DigestComparison::new(identity.member),
+        alarms: Default::default(),
         non_voter_alarm: None,
         quota_alarms: config.auto_disarm_nospace.then(Default::default),
         heals: config.integrity.heals,

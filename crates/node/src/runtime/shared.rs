@@ -144,7 +144,7 @@ pub(crate) struct Shared {
     applied: AtomicU64,
     /// Wakes one task when the applied index advances: the task that keeps the registry's catalog current.
     pub(crate) applied_more: Notify,
-    /// Set while this leader holds proposals back until its last batch is applied (`raft::batching`).
+    /// Set while the driver wants a step as soon as apply advances (`Effects::awaits_apply`).
     pub(crate) raft_awaits_apply: AtomicBool,
     pub(crate) member_list: Arc<MemberListPublisher>,
     read_replica: AtomicBool,

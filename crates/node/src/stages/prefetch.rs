@@ -1,7 +1,7 @@
 //! Looks up the keys of new log entries while they are synced and replicated.
 //!
 //! On a large store, reading the version that a write replaces is most of the cost of applying it. Apply has one thread,
-//! so a pool does those reads ahead of it. The pool rests while writes arrive singly or go to recently written keys.
+//! so a pool does those reads ahead of it. The pool rests while small writes arrive singly or go to recently written keys.
 //!
 //! No result depends on this. Entries may be skipped or never commit, and the simulator starts no pool.
 
@@ -19,8 +19,9 @@ use conclave_storage::{engine::Engine, sync::lock, types::LogIndex};
 
 use crate::runtime::thread::spawn;
 
-/// Fewer entries do not pay for waking a thread.
+/// Fewer entries do not pay for waking a thread, unless one has the size of a transaction with many keys.
 const MIN_ENTRIES: usize = 4;
+const BULK_ENTRY_BYTES: usize = 16 << 10;
 /// Longer runs of entries are shared between the threads.
 const MAX_JOB_ENTRIES: usize = 128;
 /// While this many jobs wait, new entries are not prefetched.
@@ -70,7 +71,7 @@ impl Prefetcher {
 
     /// Takes entries that are about to be appended to the log.
     pub(crate) fn offer(&self, entries: &[LogEntry]) {
-        if entries.len() < MIN_ENTRIES {
+        if entries.len() < MIN_ENTRIES && entries.iter().all(|entry| entry.data.len() < BULK_ENTRY_BYTES) {
             return;
         }
         let mut jobs = lock(&self.jobs);

@@ -47,7 +47,7 @@ use tokio::sync::oneshot;
 use super::{apply::ApplyItem, leader_link::LeaderLink, rest::Rest, tick_clock::TickClock};
 use crate::{
     handle::mailbox::Outcome,
-    maintenance::{compare::DigestComparison, quota_alarms::QuotaAlarms},
+    maintenance::{auto_alarms::AlarmCache, compare::DigestComparison, quota_alarms::QuotaAlarms},
     peers::transport::Transport,
     runtime::{
         event::Event,
@@ -93,6 +93,7 @@ pub(crate) struct RaftStage<Io: LogIo> {
     pub(crate) is_upgraded: bool,
     /// Compares digests of this member's data with those of its peers, to detect divergence.
     pub(crate) digest_comparison: DigestComparison,
+    pub(crate) alarms: AlarmCache,
     /// An active alarm that names a member without a vote, and when this leader first saw the alarm.
     pub(crate) non_voter_alarm: Option<(Alarm, u64)>,
     /// `None` if only an administrator clears a NOSPACE alarm for the quota.
@@ -209,6 +210,14 @@ impl<Io: LogIo> RaftStage<Io> {
         ticks.is_resting() && !rest.is_idle(now_ms) && (!rest.is_quiet(now_ms) || self.holds_back_writes())
     }
 
+    /// Returns whether the lessor has work before the rest ends, as after a lease was shortened.
+    fn would_oversleep_lessor(&self) -> bool {
+        let ticks = &self.timers.ticks;
+        let is_in_rest = |poll_ms| self.shared.instant(poll_ms) < ticks.wakes_at();
+        ticks.is_resting()
+            && self.shared.lessor.next_poll_ms(self.shared.term()).is_ok_and(|ms| ms.is_some_and(is_in_rest))
+    }
+
     /// Returns whether any write waits for a later step, which no event may cause.
     fn holds_back_writes(&self) -> bool {
         self.turns.waiting() > 0 || self.driver.holds_back_writes()
@@ -274,14 +283,22 @@ impl<Io: LogIo> RaftStage<Io> {
             simulator.raft_stepped(&effects);
         }
 
-        // A leader's next batch waits for apply, which may have finished since `applied` was read.
-        let awaits_apply = effects.raft_status.leading && effects.next_step_ms.is_some();
-        self.shared.raft_awaits_apply.store(awaits_apply, SeqCst);
-        let has_work = effects.more || (awaits_apply && self.shared.applied() > applied);
-        // The sleeping thread also needs a step to return to regular ticks.
-        let next_step_ms = if has_work || self.must_end_rest(now_ms) { Some(now_ms) } else { effects.next_step_ms };
+        // Apply may have advanced since `applied` was read.
+        self.shared.raft_awaits_apply.store(effects.awaits_apply, SeqCst);
+        let has_work = effects.more || (effects.awaits_apply && self.shared.applied() > applied);
+        let has_lease_queries = !effects.lease_queries.is_empty();
+        let next_step_ms = effects.next_step_ms;
         self.execute_snapshot_actions(now_ms, &mut effects);
         self.execute(now_ms, effects);
+
+        // No event may follow that would start the round of these reads.
+        if self.driver.holds_back_reads() {
+            self.timers.rest.record_other_work(now_ms);
+        }
+
+        // The sleeping thread also needs a step to return to regular ticks.
+        let must_wake = self.must_end_rest(now_ms) || (has_lease_queries && self.would_oversleep_lessor());
+        let next_step_ms = if has_work || must_wake { Some(now_ms) } else { next_step_ms };
         next_step_ms.map(|ms| self.shared.instant(ms))
     }
 
@@ -388,7 +405,9 @@ impl<Io: LogIo> RaftStage<Io> {
 
         let rests_idle = self.timers.ticks.is_resting() && self.timers.rest.is_idle(now_ms);
         let interval_ms = if rests_idle { RESTING_POLL_INTERVAL_MS } else { POLL_INTERVAL_MS };
-        if self.timers.last_poll_ms.is_none_or(|last_ms| now_ms >= last_ms + interval_ms) {
+        // A restored cluster serves no client until a poll has proposed its revision bump.
+        let is_urgent = !self.shared.readiness.is_open() && self.shared.readiness.get().awaits_bump;
+        if is_urgent || self.timers.last_poll_ms.is_none_or(|last_ms| now_ms >= last_ms + interval_ms) {
             self.timers.last_poll_ms = Some(now_ms);
             self.poll_integrity(now_ms);
             self.propose_housekeeping(now_ms, inputs);

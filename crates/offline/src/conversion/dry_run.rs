@@ -71,7 +71,7 @@ impl DryRun {
 
         let started = Instant::now();
         let database = self.snapshot.clone().unwrap_or_else(|| self.paths.database());
-        let mut etcd = EtcdDir::open_with_database(&self.paths, &database, progress)?;
+        let etcd = EtcdDir::open_with_database(&self.paths, &database, progress)?;
 
         // The check must not fill the disk of a running etcd.
         let parent = self.scratch_dir.as_ref().unwrap_or(dir);
@@ -82,7 +82,7 @@ impl DryRun {
         ensure_space(parent, 2 * database_bytes + HEADROOM_BYTES)?;
 
         DirBuilder::new().mode(0o700).create(&scratch).map_err(io_error(&scratch))?;
-        let measured = measure(&mut etcd, &scratch, progress);
+        let measured = measure(&etcd, &scratch, progress);
         let duration = started.elapsed();
         delete(&scratch)?;
         let measured = measured?;
@@ -110,12 +110,12 @@ impl DryRun {
 }
 
 fn measure(
-    etcd: &mut EtcdDir,
+    etcd: &EtcdDir,
     scratch: &Path,
     progress: &mut dyn FnMut(Stage, u64),
 ) -> Result<DryRunReport, ConversionError> {
     let engine = conclave_disk::open(scratch, &EngineOptions::default())?;
-    let point = etcd.load(&engine, progress)?;
+    let point = etcd.load(&engine, scratch, progress)?;
     let view = engine.view();
     let report = DryRunReport {
         revision: point.revision.0,

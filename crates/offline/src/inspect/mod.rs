@@ -18,7 +18,10 @@ use std::{path::Path, sync::Arc};
 use bytes::Bytes;
 use conclave_node::datadir::{DataDir, DataDirError, Identity};
 use conclave_replica::log::{self, EntryKind, InspectedLog, LogEntry, ReadError};
-use conclave_state::{etcd_file::Export, state::Point};
+use conclave_state::{
+    etcd_file::{Export, Measurement},
+    state::Point,
+};
 use conclave_storage::{
     engine::{Engine, EngineOptions, Family, Key, OpenError, Read},
     fs::{LogIo, RealIo},
@@ -128,7 +131,7 @@ impl State {
     /// Exports the state as an etcd snapshot. `point` must be [`State::point`]. A large state is sorted in `temp_dir`.
     #[must_use]
     pub fn export(&self, point: Point, temp_dir: &Path) -> Export {
-        Export::measure(self.0.view(), point, temp_dir, &mut |_| {})
+        Measurement::new(self.0.view(), point, temp_dir).finish()
     }
 
     /// Calls `each` on the records of a column family, in order, until it returns `false`.

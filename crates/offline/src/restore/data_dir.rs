@@ -19,6 +19,7 @@ use conclave_node::{
 use conclave_replica::log::{self, LogFailed, LogOptions, LogStore};
 use conclave_state::{
     bump::Bump,
+    etcd_file::LoadOptions,
     members::Member,
     mvcc::Position,
     state::{BootstrapParams, Point, starting_position},
@@ -175,7 +176,8 @@ impl Restore {
         // A bump discards the history, but replayed transactions may read past revisions first.
         let with_history = self.bump == Bump::By(0) || self.increments.is_some();
         let total = source.held.bytes;
-        let mut state = source.load(engine, with_history, &mut |at| progress(Stage::Writing, at, total))?;
+        let options = LoadOptions { with_history, temp_dir: &self.data_dir };
+        let mut state = source.load(engine, options, &mut |at| progress(Stage::Writing, at, total))?;
         if let Some(increments) = &self.increments {
             increments.apply(&source.held.meta, &mut state)?;
         }

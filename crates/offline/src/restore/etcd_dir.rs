@@ -18,7 +18,7 @@ use conclave_replica::log::{LogOptions, LogStore};
 use conclave_state::{
     alarm,
     bump::Bump,
-    etcd_file::{Contents, EtcdFile, InvalidFile, Membership, V2Snapshot, Wal, replay},
+    etcd_file::{InvalidFile, LoadOptions, Membership, V2Snapshot, Wal, replay},
     members::{self, Change, Configuration, Joined, Member},
     state::{Point, State},
 };
@@ -31,6 +31,7 @@ use conclave_storage::{
 use super::{
     RestoreFailed, Stage,
     data_dir::{create_log, unix_seconds_now},
+    etcd_database::EtcdDatabase,
     locked_file::LockedFile,
 };
 use crate::conversion::{ConversionError, EtcdPaths, files_with_extension, io_error};
@@ -40,8 +41,7 @@ pub struct EtcdDir {
     pub wal: Wal,
     pub membership: Membership,
     pub paths: EtcdPaths,
-    database: EtcdFile<LockedFile>,
-    contents: Contents,
+    database: EtcdDatabase,
     /// Whether etcd's v2 store may hold keys, which a conversion leaves behind.
     may_have_v2_keys: bool,
 }
@@ -68,32 +68,33 @@ impl EtcdDir {
         let file = LockedFile::try_shared(file).ok_or_else(|| ConversionError::EtcdRunning(db.to_owned()))?;
         // Only a saved snapshot ends with a digest. A member's database does not.
         let digest_is_optional = true;
-        let mut database = EtcdFile::open(file, digest_is_optional).map_err(invalid(db))?;
-        let contents = database.check(&mut |bytes| progress(Stage::Checking, bytes)).map_err(invalid(db))?;
+        let progress = &mut |bytes| progress(Stage::Checking, bytes);
+        let database = EtcdDatabase::check(file, digest_is_optional, progress, &mut |_| {}).map_err(invalid(db))?;
 
-        let wal = read_wal(paths, database.consistent_index())?;
+        let wal = read_wal(paths, database.file.consistent_index())?;
         // etcd's `.snap` files hold its old v2 store. The one that the WAL continues helps to determine the members.
         // The check for v2 keys uses the newest of all.
         let base = newest_v2_snapshot(paths, |snapshot| snapshot.is_base_of(&wal))?;
-        let membership = Membership::read(&mut database, &wal, &base).map_err(invalid(db))?;
+        let membership = Membership::read(&database.file, &wal, &base).map_err(invalid(db))?;
         let may_have_v2_keys = newest_v2_snapshot(paths, |_| true)?.may_have_keys(&wal);
-        Ok(Self { wal, membership, paths: paths.clone(), database, contents, may_have_v2_keys })
+        Ok(Self { wal, membership, paths: paths.clone(), database, may_have_v2_keys })
     }
 
     pub(crate) fn database_revision(&self) -> i64 {
-        self.contents.point.revision.0
+        self.database.contents.point.revision.0
     }
 
     /// etcd's major and minor version.
     pub(crate) fn release(&self) -> Option<(u32, u32)> {
-        self.contents.setup.release
+        self.database.contents.setup.release
     }
 
     /// The reasons why this member must not take part in a conversion.
     #[must_use]
     pub fn blockers(&self, drop_v2_keys: bool) -> Vec<ConversionError> {
         let (_, local_id) = self.wal.ids();
-        let is_corrupt = self.contents.alarms.contains(&alarm::Alarm { kind: alarm::Kind::CORRUPT, member: local_id });
+        let is_corrupt =
+            self.database.contents.alarms.contains(&alarm::Alarm { kind: alarm::Kind::CORRUPT, member: local_id });
         let is_member = self.membership.members.iter().any(|member| member.id == local_id);
         let blockers = [
             is_corrupt.then_some(ConversionError::CorruptAlarm),
@@ -109,14 +110,14 @@ impl EtcdDir {
     /// # Errors
     /// If a file cannot be read or written. The directory is then marked unfinished, and the conversion can be repeated.
     pub fn convert(
-        mut self,
+        self,
         options: &EngineOptions,
         log_dir: Option<&Path>,
         progress: &mut dyn FnMut(Stage, u64),
     ) -> Result<(), ConversionError> {
         let building = self.begin(log_dir)?;
         let engine = building.open_store(&conclave_disk::RocksDb, options)?;
-        let Point { index, term, revision, compacted, .. } = self.load(&engine, progress)?;
+        let Point { index, term, revision, compacted, .. } = self.load(&engine, &self.paths.data_dir, progress)?;
         drop(engine);
 
         let incarnation = rand::random();
@@ -124,7 +125,7 @@ impl EtcdDir {
         create_log(&building.log_dir(), incarnation, last_applied, term)?;
 
         let (cluster, member) = self.wal.ids();
-        let how = OriginKind::Restored { snapshot: self.contents.digest.clone() };
+        let how = OriginKind::Restored { snapshot: self.database.digest.clone() };
         let by = env!("CARGO_PKG_VERSION").to_owned();
         let origin = Origin {
             how,
@@ -227,17 +228,19 @@ impl EtcdDir {
 
     /// Durably fills an empty store with the database and the tail of the WAL.
     pub(crate) fn load(
-        &mut self,
+        &self,
         engine: &Engine,
+        temp_dir: &Path,
         progress: &mut dyn FnMut(Stage, u64),
     ) -> Result<Point, ConversionError> {
-        let loaded = self.database.load(engine, &mut |bytes| progress(Stage::Writing, bytes));
+        let options = LoadOptions { with_history: true, temp_dir };
+        let loaded = self.database.load(engine, options, &mut |bytes| progress(Stage::Writing, bytes));
         loaded.map_err(invalid(&self.paths.database()))?;
         self.adopt_members_and_znodes(engine)?;
 
         let mut state = State::open(engine.clone());
         state.set_watched(false);
-        replay(&mut state, &self.contents, &self.wal).map_err(|source| match source {
+        replay(&mut state, &self.database.contents, &self.wal).map_err(|source| match source {
             InvalidFile::Ambiguous { .. } => ConversionError::Ambiguous { source, flags: self.paths.flags() },
             source => ConversionError::Invalid { path: self.paths.wal(), source },
         })?;
@@ -267,7 +270,7 @@ impl EtcdDir {
             configuration = configuration.after(Change::Learner(learner.id)).ok_or(ConversionError::InvalidMembers)?;
         }
 
-        let point = Point { conf_state: configuration.encode(), ..self.contents.point.clone() };
+        let point = Point { conf_state: configuration.encode(), ..self.database.contents.point.clone() };
         batch.put(&Key::Meta(MetaKey::Applied), point.into_value());
         // etcd's data holds znodes only if etcdutl restored a snapshot that had them. As after any restore, their zxid
         // must move past those that clients may have seen.

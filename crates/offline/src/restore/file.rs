@@ -17,7 +17,7 @@ use conclave_state::{
     state::{self, LEVEL, Point},
 };
 use conclave_storage::engine::{Key, MetaKey};
-use ring::digest::{Context, SHA256};
+use ring::digest::{Context, Digest, SHA256};
 
 use crate::census::{Census, Counts};
 
@@ -136,27 +136,18 @@ impl SnapshotFile {
             let saved = self.read_trailer()?.map_err(|reason| self.broken(reason))?;
             FileValidator::WithTrailer(Box::new(saved))
         } else {
-            FileValidator::WithoutTrailer(Box::default())
-        };
-        let snapshot_bytes = match &validator {
-            FileValidator::WithTrailer(saved) => saved.snapshot_bytes(),
-            FileValidator::WithoutTrailer(_) => self.bytes,
+            FileValidator::WithoutTrailer(Box::default(), Box::new(Context::new(&SHA256)))
         };
 
         self.file.rewind().map_err(|source| self.read_error(source))?;
         let mut summary = SummaryBuilder::new(self.path.clone());
         let mut chunk = vec![0; CHUNK_BYTES];
         let mut offset = 0;
-        let mut sha = Context::new(&SHA256);
         loop {
             let read = self.file.read(&mut chunk).map_err(|source| self.read_error(source))?;
             if read == 0 {
                 break;
             }
-
-            // The digest does not cover the trailer.
-            let before_trailer = snapshot_bytes.saturating_sub(offset).min(read as u64) as usize;
-            sha.update(&chunk[..before_trailer]);
             offset += read as u64;
 
             let mut blocks = Vec::new();
@@ -170,32 +161,43 @@ impl SnapshotFile {
             progress(offset);
         }
 
+        let digest = validator.snapshot_digest().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         let meta = validator.finish().map_err(|reason| self.broken(reason))?;
-        let digest = sha.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         summary.finish(meta, digest, self.bytes)
     }
 }
 
 enum FileValidator {
     WithTrailer(Box<SavedValidator>),
-    WithoutTrailer(Box<Checker>),
+    WithoutTrailer(Box<Checker>, Box<Context>),
 }
 
 impl FileValidator {
     fn push(&mut self, bytes: &[u8], visit: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
         match self {
             Self::WithTrailer(saved) => saved.push(bytes, visit),
-            Self::WithoutTrailer(checker) => checker.push(bytes, visit),
+            Self::WithoutTrailer(checker, digest) => {
+                digest.update(bytes);
+                checker.push(bytes, visit)
+            }
+        }
+    }
+
+    /// The digest does not cover the trailer.
+    fn snapshot_digest(&self) -> Digest {
+        match self {
+            Self::WithTrailer(saved) => saved.snapshot_digest(),
+            Self::WithoutTrailer(_, digest) => digest.clone().finish(),
         }
     }
 
     fn finish(self) -> Result<SnapshotMeta, InvalidSnapshot> {
         match self {
             Self::WithTrailer(saved) => saved.finish(),
-            Self::WithoutTrailer(checker) if checker.is_complete() => {
+            Self::WithoutTrailer(checker, _) if checker.is_complete() => {
                 checker.meta().cloned().ok_or(InvalidSnapshot::Short)
             }
-            Self::WithoutTrailer(_) => Err(InvalidSnapshot::Short),
+            Self::WithoutTrailer(..) => Err(InvalidSnapshot::Short),
         }
     }
 }

@@ -2,9 +2,11 @@
 
 use std::{
     fs::File,
-    io::{self, Read, Seek, SeekFrom},
+    io::{self, Seek, SeekFrom},
+    os::unix::fs::FileExt,
 };
 
+use conclave_state::etcd_file::ReadAt;
 use rustix::{
     fs::{FlockOperation, flock},
     io::Errno,
@@ -40,15 +42,13 @@ impl Drop for LockedFile {
     }
 }
 
-impl Read for LockedFile {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer)
+impl ReadAt for LockedFile {
+    fn length(&self) -> io::Result<u64> {
+        (&self.0).seek(SeekFrom::End(0))
     }
-}
 
-impl Seek for LockedFile {
-    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
-        self.0.seek(position)
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        self.0.read_exact_at(buffer, offset)
     }
 }
 

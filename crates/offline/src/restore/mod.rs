@@ -16,8 +16,8 @@
 //!   `tests::ids_depend_on_all_restore_inputs`).
 //! - *Every record is explicitly kept, dropped or replaced*, by an exhaustive match (`record_action`).
 //! - *Recovery loses none of this member's data.* It applies the entire log, including possibly uncommitted entries.
-//! - *There is one decoder.* `snapshot` reads the file, `state::install` installs it, and the start-up code creates the
-//!   log and directory.
+//! - *There is one decoder.* `snapshot` or `etcd_file` reads the file, the store ingests its records as sorted tables,
+//!   and the start-up code creates the log and directory.
 //!
 //! # Restore steps
 //!
@@ -38,6 +38,7 @@
 //!
 //! References: etcd's `etcdutl/snapshot/v3_snapshot.go` and `--force-new-cluster` for the behavior that users expect.
 
+mod etcd_database;
 mod file;
 mod increment;
 mod locked_file;

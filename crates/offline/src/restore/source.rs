@@ -7,10 +7,10 @@ use std::{
 };
 
 use conclave_state::{
-    etcd_file::{Contents, EtcdFile, has_bolt_header},
+    etcd_file::{Contents, LoadOptions, has_bolt_header},
     members::Member,
     snapshot::SnapshotMeta,
-    state::{NextState, Point, RecordAction, State, record_action},
+    state::{Point, RecordAction, State, record_action},
 };
 use conclave_storage::{
     engine::{Engine, Key},
@@ -18,6 +18,7 @@ use conclave_storage::{
 };
 
 use super::{
+    etcd_database::EtcdDatabase,
     file::{BadFile, SnapshotFile, SnapshotSummary},
     locked_file::LockedFile,
 };
@@ -35,7 +36,7 @@ pub struct Source {
 
 enum Format {
     Conclave(SnapshotFile),
-    Etcd(Box<EtcdFile<LockedFile>>),
+    Etcd(Box<EtcdDatabase>),
 }
 
 impl Source {
@@ -66,48 +67,55 @@ impl Source {
             )));
         };
         let invalid = |reason| BadFile::Etcd { path: path.to_owned(), reason };
-        let mut file = EtcdFile::open(file, digest_is_optional).map_err(invalid)?;
         let mut census = Census::default();
-        let contents = file.check_and_visit(progress, &mut |change| census.add_change(change)).map_err(invalid)?;
-        census.add_totals(&contents);
+        let database = EtcdDatabase::check(file, digest_is_optional, progress, &mut |change| census.add_change(change))
+            .map_err(invalid)?;
+        census.add_totals(&database.contents);
 
-        let Contents { point, digest, hash, bytes, version, keys, alarms, setup, .. } = contents;
+        let Contents { ref point, ref version, ref alarms, bytes, keys, setup, .. } = database.contents;
         let Point { index, term, revision, conf_state, .. } = point.clone();
         // etcd's database does not record the cluster ID.
         let meta = SnapshotMeta { cluster: ClusterId(0), index, term, revision, conf_state };
-        let counts = census.counts();
-        let held = SnapshotSummary { meta, point, digest, hash, version, setup, keys, counts, alarms, bytes };
-        Ok(Self {
-            held,
-            members: file.members().map_err(invalid)?,
-            path: path.to_owned(),
-            file: Format::Etcd(Box::new(file)),
-        })
+        let held = SnapshotSummary {
+            meta,
+            point: point.clone(),
+            digest: database.digest.clone(),
+            hash: database.hash,
+            version: version.clone(),
+            setup,
+            keys,
+            counts: census.counts(),
+            alarms: alarms.clone(),
+            bytes,
+        };
+        let members = database.file.members().map_err(invalid)?;
+        Ok(Self { held, members, path: path.to_owned(), file: Format::Etcd(Box::new(database)) })
     }
 
-    /// Reads the file again into an empty store. History may be skipped unless `with_history` is set.
+    /// Reads the file again into an empty store.
     pub(super) fn load(
         &mut self,
         engine: Engine,
-        with_history: bool,
+        options: LoadOptions<'_>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<State, BadFile> {
         let file = match &mut self.file {
             Format::Conclave(file) => file,
-            Format::Etcd(file) => {
-                file.load(&engine, progress).map_err(|reason| BadFile::Etcd { path: self.path.clone(), reason })?;
+            Format::Etcd(database) => {
+                let loaded = database.load(&engine, options, progress);
+                loaded.map_err(|reason| BadFile::Etcd { path: self.path.clone(), reason })?;
                 return Ok(State::open(engine));
             }
         };
 
-        let mut next = NextState::new(&engine);
+        let mut tables = engine.replacement();
         let reread = file.read(progress, &mut |block| {
             let is_history = |key| {
                 record_action(&Key::decode(block.family, key).expect("the source was validated"))
                     == RecordAction::History
             };
-            let wanted = block.records.iter().filter(|(key, _)| with_history || !is_history(key));
-            next.add(wanted.map(|(key, value)| (block.family, &key[..], value.clone())));
+            let wanted = block.records.iter().filter(|(key, _)| options.with_history || !is_history(key));
+            wanted.for_each(|(key, value)| tables.add(block.family, key, value));
             Ok(())
         })?;
 
@@ -118,8 +126,7 @@ impl Source {
                 description: "the file changed while it was being read",
             });
         }
-        let mut state = State::open(engine);
-        state.install(next, self.held.meta.index, self.held.meta.term);
-        Ok(state)
+        engine.ingest(tables);
+        Ok(State::open(engine))
     }
 }

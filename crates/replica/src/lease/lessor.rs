@@ -196,6 +196,17 @@ impl Lessor {
         (!leases.is_empty()).then_some(command::Kind::LeaseExpire(LeaseExpire { leases }))
     }
 
+    /// Returns the time beyond which a resting leader must not postpone [`Lessor::due`], if there is one.
+    ///
+    /// # Errors
+    /// `NotLeader`.
+    pub fn next_poll_ms(&self, term: Term) -> Result<Option<u64>, Error> {
+        let inner = self.lock_as_leader(term)?;
+        let checkpoints_ms = inner.leases.next_checkpoints_ms(MAX_CHECKPOINTS_PER_POLL);
+        let times_ms = [inner.leases.next_due_ms(), inner.zookeeper_sessions.next_due_ms(), checkpoints_ms];
+        Ok(times_ms.into_iter().flatten().min())
+    }
+
     /// Returns whether expired leases were left waiting at the last poll. Takes no lock.
     #[must_use]
     pub fn has_backlog(&self) -> bool {

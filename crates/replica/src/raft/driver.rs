@@ -243,6 +243,8 @@ impl<Io: LogIo> Driver<Io> {
         effects.wants_snapshot = self.core.take_snapshot_requests();
         effects.fetch = self.core.take_fetches();
         effects.connected_since_ms = self.connected_since_ms;
+        let awaits_batch = self.raft_status.leading && effects.next_step_ms.is_some();
+        effects.awaits_apply = awaits_batch || effects.replay != Replay::Done || !self.deferred_appends.is_empty();
         effects.more = self.core.has_more() || self.must_retry_reads || must_retry_proposals;
         effects
     }

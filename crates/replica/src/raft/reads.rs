@@ -89,6 +89,11 @@ impl Reads {
         self.len
     }
 
+    /// Returns whether reads wait although no round is open, as when they arrived during the one that just ended.
+    pub fn need_round(&self) -> bool {
+        self.rounds.is_empty() && !self.waiting.is_empty()
+    }
+
     /// Returns the context for a new round, if one should start now. `restart` abandons all rounds because they may
     /// have been dropped (a new leader, or its first commit). The reads that have timed out are appended to `expired`,
     /// except while the latest round is still within its [`RETRY_MS`].

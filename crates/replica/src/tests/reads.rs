@@ -31,3 +31,21 @@ fn only_a_quorum_in_the_leaders_term_needs_no_heartbeats() {
         assert_eq!(group.network[0].kind, MessageKind::Heartbeat, "the leader's own read");
     }
 }
+
+/// A resting member relies on this, because no event need follow the end of a round.
+#[test]
+fn a_read_that_arrived_during_a_round_is_held_back_until_the_next_step() {
+    let mut group = Group::with_leader();
+    group.drive(2, vec![Input::Read(vec![RequestToken(1)])]);
+    group.drive(2, vec![Input::Read(vec![RequestToken(2)])]);
+    assert!(!group.running(2).driver.holds_back_reads(), "the response causes a step");
+
+    group.deliver(0);
+    assert_eq!(group.network[0].kind, MessageKind::ReadIndexResponse);
+    group.deliver(0);
+    assert!(group.running(2).driver.holds_back_reads());
+
+    group.drive(2, Vec::new());
+    assert_eq!(group.network[0].kind, MessageKind::ReadIndex);
+    assert!(!group.running(2).driver.holds_back_reads());
+}

@@ -1,7 +1,7 @@
 //! Exports a view of the store as an etcd snapshot, for `etcdctl snapshot save`.
 //!
 //! The snapshot is a bbolt file, whose first page must state the file's length. An export therefore has two steps:
-//! [`Export::measure`] reads the view to compute that length, and [`Export::write`] streams the file.
+//! a [`Measurement`] reads the view to compute that length, and [`Export::write`] streams the file.
 //!
 //! etcd keeps all versions of all keys in one bucket, ordered by revision. Conclave stores only the changes after the
 //! compacted revision in that order. The older versions that survived the compaction are stored by key, so they pass
@@ -13,11 +13,16 @@ use std::{
     convert::Infallible,
     io::{self, Write},
     ops::ControlFlow,
-    path::Path,
+    path::{Path, PathBuf},
+    sync::{
+        Mutex,
+        atomic::{AtomicI64, Ordering},
+    },
 };
 
 use conclave_storage::{
     engine::View,
+    sync::lock,
     types::{Revision, Sub},
 };
 use conclave_wire::{
@@ -29,7 +34,6 @@ use prost::Message as _;
 use ring::digest::{Context, SHA256};
 
 use super::{
-    HashingWriter,
     bolt::{Size, Writer},
     schema::{self, encode_position},
     sorter::{Rank, Sorter, Workspace},
@@ -50,6 +54,8 @@ const SORT_MEMORY_BYTES: usize = 32 << 20;
 const RESERVED_DISK_BYTES: u64 = 1 << 30;
 /// etcd's key for a version: 8 bytes of revision, `_`, 8 bytes of sub-revision, and for a deletion a marker byte.
 const MAX_REVISION_KEY_BYTES: usize = 18;
+/// The history is measured in this many ranges of revisions, so that two threads get similar shares.
+const HISTORY_PARTS: i64 = 16;
 
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 /// A bucket's name, and the function that returns its records.
@@ -92,64 +98,113 @@ pub struct Export {
     needs_placeholder: bool,
 }
 
-impl Export {
-    /// Reads the whole view once to compute the file's length. `point` is the view's position, and `progress` receives
-    /// the size of each key version and znode record. The view's history must not be dropped while the export exists.
-    ///
-    /// A large state is sorted in a temporary file in `temp_dir`, if that has space.
+/// One pass over the whole view, which computes the file's length. Several threads may share the work.
+pub struct Measurement {
+    export: Export,
+    temp_dir: PathBuf,
+    /// Part 0 is everything but the history.
+    next_part: AtomicI64,
+    totals: Mutex<Totals>,
+}
+
+#[derive(Default)]
+struct Totals {
+    key_bucket: Size,
+    last_revision: i64,
+    other_buckets: Vec<Size>,
+    survivors: Option<Sorter>,
+}
+
+impl Measurement {
+    /// `point` is the view's position. The view's history must not be dropped while the export exists. A large state is
+    /// sorted in a temporary file in `temp_dir`, if that has space.
     #[must_use]
-    pub fn measure(view: View, point: Point, temp_dir: &Path, progress: &mut dyn FnMut(usize)) -> Self {
-        let export = Self { view, point, bytes: 0, survivors: None, needs_placeholder: false };
-        let mut sizes = vec![Size::default(); small_buckets().count()];
-        for (size, (_, read_records)) in sizes.iter_mut().zip(small_buckets()) {
-            read_records(&export).iter().for_each(|(key, value)| size.add(key.len(), value.len()));
+    pub fn new(view: View, point: Point, temp_dir: &Path) -> Self {
+        let export = Export { view, point, bytes: 0, survivors: None, needs_placeholder: false };
+        Self { export, temp_dir: temp_dir.to_owned(), next_part: AtomicI64::new(0), totals: Mutex::default() }
+    }
+
+    /// Measures parts until none is left. `progress` receives the size of each key version and znode record.
+    pub fn run(&self, progress: &mut dyn FnMut(usize)) {
+        let mut key_bucket = Size::default();
+        let mut last_revision = 0;
+        loop {
+            let part = self.next_part.fetch_add(1, Ordering::Relaxed);
+            let mut count_record = |record: Exported<'_>| {
+                last_revision = last_revision.max(record.revision.0);
+                let len = record.encoded_len();
+                key_bucket.add(MAX_REVISION_KEY_BYTES, len);
+                progress(MAX_REVISION_KEY_BYTES + len);
+            };
+            match part {
+                0 => {
+                    self.sort_survivors(&mut count_record);
+                    self.measure_other_buckets(progress);
+                }
+                1..=HISTORY_PARTS => mvcc::export_history(&self.export.view, self.history(part), &mut |record| {
+                    count_record(record);
+                    ControlFlow::Continue(())
+                }),
+                _ => break,
+            }
         }
 
-        // The pass that measures the survivors also feeds them to the sorter.
-        let mut key_bucket = Size::default();
-        let mut last_revision = Revision::FIRST;
-        let mut count_record = |record: Exported<'_>| {
-            last_revision = last_revision.max(record.revision);
-            let len = record.encoded_len();
-            key_bucket.add(MAX_REVISION_KEY_BYTES, len);
-            progress(MAX_REVISION_KEY_BYTES + len);
-        };
-        let space = Workspace {
-            memory_bytes: SORT_MEMORY_BYTES,
-            dir: temp_dir.to_owned(),
-            reserved_disk_bytes: RESERVED_DISK_BYTES,
-        };
-        let first_rank = 0;
-        let survivors = Some(export.feed_survivors(Sorter::new(space, first_rank), &mut count_record));
-        mvcc::export_history(&export.view, export.position(), &mut |record| {
-            count_record(record);
-            ControlFlow::Continue(())
-        });
+        let mut totals = lock(&self.totals);
+        totals.key_bucket.merge(key_bucket);
+        totals.last_revision = totals.last_revision.max(last_revision);
+    }
 
-        let needs_placeholder = last_revision < export.point.revision;
+    /// Returns a position whose history is that part of the view's.
+    fn history(&self, part: i64) -> Position {
+        let Position { revision, compacted } = self.export.position();
+        let length = (revision.0 - compacted.0) / HISTORY_PARTS + 1;
+        let end_of = |part: i64| Revision((compacted.0 + part * length).min(revision.0));
+        Position { revision: end_of(part), compacted: end_of(part - 1) }
+    }
+
+    /// The pass that measures the survivors also feeds them to the sorter.
+    fn sort_survivors(&self, visit: &mut dyn FnMut(Exported<'_>)) {
+        let dir = self.temp_dir.clone();
+        let space = Workspace { memory_bytes: SORT_MEMORY_BYTES, dir, reserved_disk_bytes: RESERVED_DISK_BYTES };
+        let survivors = self.export.feed_survivors(Sorter::new(space, Rank::new()), visit);
+        lock(&self.totals).survivors = Some(survivors);
+    }
+
+    fn measure_other_buckets(&self, progress: &mut dyn FnMut(usize)) {
+        let mut sizes = vec![Size::default(); small_buckets().count()];
+        for (size, (_, read_records)) in sizes.iter_mut().zip(small_buckets()) {
+            read_records(&self.export).iter().for_each(|(key, value)| size.add(key.len(), value.len()));
+        }
+
+        if znodes::exist(&self.export.view) {
+            let mut size = Size::default();
+            let Ok(()) = znodes::export::<Infallible>(&self.export.view, |key, value| {
+                size.add(key.len(), value.len());
+                progress(key.len() + value.len());
+                Ok(())
+            });
+            sizes.push(size);
+        }
+        lock(&self.totals).other_buckets = sizes;
+    }
+
+    /// Measures the parts that no thread has taken, and returns the export.
+    #[must_use]
+    pub fn finish(self) -> Export {
+        self.run(&mut |_| {});
+        let Totals { mut key_bucket, last_revision, other_buckets: mut sizes, survivors } =
+            std::mem::take(&mut *lock(&self.totals));
+
+        let needs_placeholder = Revision(last_revision).max(Revision::FIRST) < self.export.point.revision;
         if needs_placeholder {
             key_bucket.add(MAX_REVISION_KEY_BYTES, 0);
         }
-
         sizes.push(key_bucket);
-        sizes.extend(export.measure_znodes(progress));
-        Self { bytes: Size::of_file(&sizes), survivors, needs_placeholder, ..export }
+        Export { bytes: Size::of_file(&sizes), survivors, needs_placeholder, ..self.export }
     }
+}
 
-    fn measure_znodes(&self, progress: &mut dyn FnMut(usize)) -> Option<Size> {
-        if !znodes::exist(&self.view) {
-            return None;
-        }
-
-        let mut size = Size::default();
-        let Ok(()) = znodes::export::<Infallible>(&self.view, |key, value| {
-            size.add(key.len(), value.len());
-            progress(key.len() + value.len());
-            Ok(())
-        });
-        Some(size)
-    }
-
+impl Export {
     /// Returns the file's length, without its 32-byte digest.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -172,7 +227,7 @@ impl Export {
         // etcd orders keys by revision. The survivors come first. The history follows, and needs no sorting.
         while let Some(sorter) = self.survivors.take() {
             // A sorter that lacked disk space yields only the lowest records, and needs another pass for the rest.
-            let next_pass = sorter.finish(|rank, value| file.add(&key_of(rank), value))?;
+            let next_pass = sorter.finish(|rank, value| file.add(rank, value))?;
             self.survivors = next_pass.map(|sorter| self.feed_survivors(sorter, &mut |_| {}));
         }
 
@@ -180,7 +235,7 @@ impl Export {
         let mut value = Vec::new();
         mvcc::export_history(&self.view, self.position(), &mut |record| {
             record.encode(&self.view, &mut value);
-            written = file.add(&key_of(rank_of(record)), &value);
+            written = file.add(&key_of(record), &value);
             if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         written?;
@@ -209,7 +264,7 @@ impl Export {
         let mut buffer = Vec::new();
         mvcc::export_compacted(&self.view, self.position(), &mut |record| {
             visit(record);
-            sorter.add(rank_of(record), || {
+            sorter.add(key_of(record), || {
                 record.encode(&self.view, &mut buffer);
                 &buffer
             });
@@ -309,16 +364,23 @@ impl Export {
     }
 }
 
-/// Returns a number that sorts records as etcd does. The upper 64 bits hold the revision, the bits from 1 up hold the
-/// sub-revision, and bit 0 is set for a deletion.
-fn rank_of(record: Exported<'_>) -> Rank {
-    Rank::from(record.revision.0.cast_unsigned()) << 64
-        | Rank::from(record.sub.0) << 1
-        | Rank::from(record.kind() == Kind::Delete)
+/// Returns the record's key in the file.
+fn key_of(record: Exported<'_>) -> Vec<u8> {
+    encode_position(record.revision, record.sub, record.kind())
 }
 
-/// Unpacks the result of [`rank_of`] into the record's key in the file.
-fn key_of(rank: Rank) -> Vec<u8> {
-    let kind = if rank & 1 == 1 { Kind::Delete } else { Kind::Put };
-    encode_position(Revision((rank >> 64) as i64), Sub((rank >> 1) as u32), kind)
+/// A writer that hashes the bytes passing through it.
+struct HashingWriter<W> {
+    out: W,
+    digest: Context,
+}
+
+impl<W: Write> Write for HashingWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.out.write(bytes).inspect(|taken| self.digest.update(&bytes[..*taken]))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
 }

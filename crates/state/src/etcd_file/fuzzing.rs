@@ -1,11 +1,11 @@
 //! Fuzzes import with arbitrary records and page corruption.
 
-use std::{collections::BTreeMap, io::Cursor};
+use std::{collections::BTreeMap, io, path::Path};
 
 use conclave_storage::engine::Engine;
 
 use super::{
-    EtcdFile, Export, InvalidFile,
+    EtcdFile, InvalidFile, LoadOptions, Measurement, ReadAt,
     bolt::{Size, Writer},
     schema::{ALARM, AUTH, KEY, LEASE, MEMBERS, META, QUOTAS, ROLES, USERS},
 };
@@ -47,7 +47,9 @@ pub fn file(mut input: &[u8]) {
 
     // The built file lacks the digest that ends a snapshot. Reading it may fail, but must not panic.
     let digest_is_optional = true;
-    let _ = EtcdFile::open(Cursor::new(&file), digest_is_optional).map(|mut file| file.members());
+    let _ = EtcdFile::open(&file[..], digest_is_optional).map(|file| file.members());
+    let with_history = false;
+    let _ = import_with(&file, digest_is_optional, LoadOptions { with_history, temp_dir: Path::new("") });
 
     // An imported state must survive export and reimport at the same position.
     if let Ok(engine) = import(&file, digest_is_optional) {
@@ -74,18 +76,38 @@ pub(super) fn bolt(buckets: Buckets<'_>) -> Vec<u8> {
     write().expect("the size matches the announced size")
 }
 
-pub(super) fn import(file: &[u8], digest_is_optional: bool) -> Result<Engine, InvalidFile> {
-    let mut file = EtcdFile::open(Cursor::new(file), digest_is_optional)?;
+impl ReadAt for &[u8] {
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.len() as u64)
+    }
+
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        io::Read::read_exact(&mut self.get(offset as usize..).unwrap_or_default(), buffer)
+    }
+}
+
+pub(crate) fn import(file: &[u8], digest_is_optional: bool) -> Result<Engine, InvalidFile> {
+    import_with(file, digest_is_optional, LoadOptions { with_history: true, temp_dir: Path::new("") })
+}
+
+pub(super) fn import_with(
+    file: &[u8],
+    digest_is_optional: bool,
+    options: LoadOptions<'_>,
+) -> Result<Engine, InvalidFile> {
+    let file = EtcdFile::open(file, digest_is_optional)?;
+    file.digest()?;
+    let contents = file.check(&mut |_| {}, &mut |_| {})?;
+    file.hash()?;
+
     let engine = Engine::memory();
-    file.check(&mut |_| {})?;
-    file.load(&engine, &mut |_| {}).map(|()| engine)
+    file.load(&contents, &engine, options, &mut |_| {})?.finish(&mut |_| {})?;
+    Ok(engine)
 }
 
 pub(super) fn export(engine: &Engine) -> Vec<u8> {
     let point = Point::of_view(&engine.view()).expect("something was applied");
     let mut file = Vec::new();
-    Export::measure(engine.view(), point, std::path::Path::new(""), &mut |_| {})
-        .write(&mut file)
-        .expect("memory takes all");
+    Measurement::new(engine.view(), point, Path::new("")).finish().write(&mut file).expect("memory takes all");
     file
 }

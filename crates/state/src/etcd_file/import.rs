@@ -1,21 +1,16 @@
-//! Validates an etcd database and imports it into an empty store.
+//! Validates an etcd database.
 //!
 //! A restore or migration uses an [`EtcdFile`] in three steps:
 //!
-//! 1. [`EtcdFile::open`] verifies the file's SHA-256, and reads the applied index and other metadata.
-//! 2. [`EtcdFile::check`] decodes every record and writes nothing, so that an invalid file is rejected before loading.
-//! 3. [`EtcdFile::load`] decodes the records again, and writes them to the store in batches.
+//! 1. [`EtcdFile::open`] reads the applied index and other metadata.
+//! 2. [`EtcdFile::digest`] verifies the file's SHA-256, and [`EtcdFile::check`] decodes every record. They write
+//!    nothing, so that an invalid file is rejected before loading.
+//! 3. [`EtcdFile::load`] reads the records again, and writes them to the store.
 
-use std::{
-    collections::BTreeSet,
-    io::{self, Read, Seek, SeekFrom},
-};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use conclave_storage::{
-    engine::{Batch, Engine, Key, MetaKey},
-    types::{LeaseId, LogIndex, MemberId, Revision, Sub, Term},
-};
+use conclave_storage::types::{LeaseId, LogIndex, MemberId, Revision, Sub, Term};
 use conclave_wire::{
     authpb::{self, Permission, permission::Type},
     conclave::raft::v1::{QuotaSet, StorageQuotaSet},
@@ -26,8 +21,9 @@ use prost::Message as _;
 use ring::digest::{Context, SHA256};
 
 use super::{
-    HashingWriter, InvalidFile,
+    InvalidFile, ReadAt,
     bolt::Reader,
+    key_map::KeyMap,
     schema::{self, LARGEST, decode_number, decode_position},
     znodes,
 };
@@ -35,11 +31,9 @@ use crate::{
     alarm::{self, Alarm},
     auth, lease,
     members::Member,
-    mvcc::{Change, KeyImporter, Kind},
-    quotas,
+    mvcc::{Change, Kind},
     state::{LEVEL, Point},
     table::Table,
-    version,
 };
 
 /// The newest etcd version whose schema is known.
@@ -47,10 +41,15 @@ const NEWEST_ETCD_VERSION: (u32, u32) = (3, 7);
 const DIGEST_BYTES: u64 = 32;
 /// A database's length is a multiple of this, so a remainder of [`DIGEST_BYTES`] shows that a digest follows it.
 const ALIGNMENT: u64 = 512;
-/// A batch of imported records is written once it reaches this size.
-const BATCH_BYTES: usize = 2 << 20;
+/// Bytes per read while the digest is computed.
+const CHUNK_BYTES: usize = 256 << 10;
 /// Limits text from the file that may appear in an error message.
 const MAX_QUOTED_BYTES: usize = 64;
+
+/// Returns the buckets that are imported, in the order of `Table::ALL`.
+pub(super) fn buckets() -> impl Iterator<Item = &'static [u8]> {
+    Table::ALL.iter().copied().filter_map(bucket_of)
+}
 
 /// Returns the bucket (a key space of etcd's bbolt file) from which one of Conclave's tables is imported.
 fn bucket_of(table: Table) -> Option<&'static [u8]> {
@@ -74,17 +73,16 @@ fn bucket_of(table: Table) -> Option<&'static [u8]> {
     }
 }
 
-/// An etcd database with a valid digest and header.
+/// An etcd database with a valid header.
 pub struct EtcdFile<R> {
-    bolt: Reader<R>,
+    pub(super) bolt: Reader<R>,
     /// The applied index, term and compacted revision. Its `revision` is a placeholder; `visit_items` computes that.
-    point: Point,
+    pub(super) point: Point,
     /// The file's applied index as stored, which may be 0. `point.index` is at least 1.
     consistent_index: u64,
-    auth: auth::Status,
+    pub(super) auth: auth::Status,
     version: String,
     release: Option<(u32, u32)>,
-    digest: String,
 }
 
 /// What a database shows about the etcd that its clients have used.
@@ -99,10 +97,7 @@ pub struct EtcdSetup {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Contents {
     pub point: Point,
-    /// SHA-256 of the database, in hexadecimal.
-    pub digest: String,
-    /// The hash, size and version, as `etcdutl snapshot status` reports them.
-    pub hash: u32,
+    /// The size and version, as `etcdutl snapshot status` reports them.
     pub bytes: u64,
     pub version: String,
     pub keys: u64,
@@ -112,10 +107,12 @@ pub struct Contents {
     pub tree: crate::znode::Summary,
     pub alarms: Vec<Alarm>,
     pub setup: EtcdSetup,
+    /// The changes that no later one replaces, in order. The file's first change has the number 0.
+    pub(super) current_versions: Vec<u64>,
 }
 
 /// A decoded record of the file.
-enum Item {
+pub(super) enum Item {
     Lease { id: LeaseId, ttl_ms: i64 },
     Change(Box<Change>),
     User(String, authpb::User),
@@ -133,48 +130,38 @@ fn unreadable(bucket: &[u8], key: &[u8]) -> InvalidFile {
     InvalidFile::Damaged(format!("the record \"{key}\" of the bucket `{}` cannot be read", bucket.escape_ascii()))
 }
 
-/// Computes the SHA-256 and checks it against the trailing digest. Returns it in hexadecimal.
-fn verify_digest(source: &mut (impl Read + Seek), digest_is_optional: bool) -> Result<String, InvalidFile> {
-    let length = source.seek(SeekFrom::End(0))?;
-    let has_digest = length % ALIGNMENT == DIGEST_BYTES;
-    if !has_digest && !digest_is_optional {
-        return Err(InvalidFile::NoDigest);
-    }
-
-    source.rewind()?;
-    let database_bytes = if has_digest { length - DIGEST_BYTES } else { length };
-    let mut hasher = HashingWriter { out: io::sink(), digest: Context::new(&SHA256) };
-    io::copy(&mut source.by_ref().take(database_bytes), &mut hasher)?;
-    let computed = hasher.digest.finish();
-
-    let mut stored_digest = Vec::new();
-    source.take(DIGEST_BYTES).read_to_end(&mut stored_digest)?;
-    if has_digest && computed.as_ref() != stored_digest {
-        return Err(InvalidFile::Altered);
-    }
-    Ok(computed.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+fn has_digest(length: u64) -> bool {
+    length % ALIGNMENT == DIGEST_BYTES
 }
 
-impl<R: Read + Seek> EtcdFile<R> {
-    /// Opens a file and verifies its digest, which is the only checksum of the data in bbolt's format.
-    ///
+impl<R: ReadAt> EtcdFile<R> {
     /// # Errors
     /// See [`InvalidFile`].
     pub fn open(source: R, digest_is_optional: bool) -> Result<Self, InvalidFile> {
-        let mut bolt = Reader::open(source)?;
-        let digest = verify_digest(&mut bolt.source, digest_is_optional)?;
-        if ![schema::KEY, schema::META].iter().all(|name| bolt.buckets().iter().any(|bucket| bucket == name)) {
-            return Err(InvalidFile::Foreign);
+        let bolt = Reader::open(source)?;
+        if !has_digest(bolt.source.length()?) && !digest_is_optional {
+            return Err(InvalidFile::NoDigest);
         }
 
         // A record that the file lacks keeps the value of a new store.
         let revision = Revision::FIRST;
         let compacted = Revision::NEVER;
-        let mut point = Point { index: LogIndex(1), term: Term(1), revision, compacted, conf_state: Bytes::new() };
-        let mut auth = auth::Status::FIRST;
-        let mut version = String::new();
-        let mut release = None;
-        let mut consistent_index = 0;
+        let point = Point { index: LogIndex(1), term: Term(1), revision, compacted, conf_state: Bytes::new() };
+        let auth = auth::Status::FIRST;
+        let mut file = Self { bolt, point, consistent_index: 0, auth, version: String::new(), release: None };
+        match file.read_metadata() {
+            Ok(()) => Ok(file),
+            // A wrong digest explains any other error.
+            Err(error) => file.digest().and(Err(error)),
+        }
+    }
+
+    fn read_metadata(&mut self) -> Result<(), InvalidFile> {
+        let Self { bolt, point, consistent_index, auth, version, release } = self;
+        if ![schema::KEY, schema::META].iter().all(|name| bolt.buckets().iter().any(|bucket| bucket == name)) {
+            return Err(InvalidFile::Foreign);
+        }
+
         for bucket in [schema::META, schema::AUTH, schema::CLUSTER] {
             bolt.walk(bucket, &mut |key, value| {
                 let at_least_one =
@@ -182,7 +169,7 @@ impl<R: Read + Seek> EtcdFile<R> {
                 match &key[..] {
                     schema::INDEX => {
                         point.index = LogIndex(at_least_one()?);
-                        consistent_index = decode_number(&value).unwrap_or(0);
+                        *consistent_index = decode_number(&value).unwrap_or(0);
                     }
                     schema::TERM => point.term = Term(at_least_one()?),
                     // Clients see a compaction from the moment it is scheduled.
@@ -190,8 +177,8 @@ impl<R: Read + Seek> EtcdFile<R> {
                         let (revision, ..) = decode_position(&value).ok_or_else(|| unreadable(bucket, &key))?;
                         point.compacted = point.compacted.max(revision);
                     }
-                    schema::STORAGE_VERSION => version = check_storage_version(&value)?,
-                    schema::CLUSTER_VERSION => release = str::from_utf8(&value).ok().and_then(major_and_minor),
+                    schema::STORAGE_VERSION => *version = check_storage_version(&value)?,
+                    schema::CLUSTER_VERSION => *release = str::from_utf8(&value).ok().and_then(major_and_minor),
                     schema::AUTH_ENABLED => auth.enabled = value[..] != [0],
                     schema::AUTH_REVISION => auth.revision = at_least_one()?,
                     _ => {}
@@ -199,14 +186,40 @@ impl<R: Read + Seek> EtcdFile<R> {
                 Ok(())
             })?;
         }
-        Ok(Self { bolt, point, consistent_index, auth, version, release, digest })
+        Ok(())
+    }
+
+    /// Returns the database's SHA-256 in hexadecimal, and compares it with the digest that ends the file, if any. That
+    /// is the only checksum of the data in bbolt's format.
+    ///
+    /// # Errors
+    /// See [`InvalidFile`].
+    pub fn digest(&self) -> Result<String, InvalidFile> {
+        let source = &self.bolt.source;
+        let length = source.length()?;
+        let database_bytes = if has_digest(length) { length - DIGEST_BYTES } else { length };
+        let mut digest = Context::new(&SHA256);
+        let mut buffer = vec![0; CHUNK_BYTES];
+        for offset in (0..database_bytes).step_by(CHUNK_BYTES) {
+            let chunk = &mut buffer[..(database_bytes - offset).min(CHUNK_BYTES as u64) as usize];
+            source.read_exact_at(chunk, offset)?;
+            digest.update(chunk);
+        }
+        let computed = digest.finish();
+
+        let stored = &mut buffer[..(length - database_bytes) as usize];
+        source.read_exact_at(stored, database_bytes)?;
+        if has_digest(length) && computed.as_ref() != stored {
+            return Err(InvalidFile::Altered);
+        }
+        Ok(computed.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
     }
 
     /// Returns the members of the file's cluster.
     ///
     /// # Errors
     /// See [`InvalidFile`].
-    pub fn members(&mut self) -> Result<Vec<Member>, InvalidFile> {
+    pub fn members(&self) -> Result<Vec<Member>, InvalidFile> {
         let mut all = Vec::new();
         self.bolt.walk(schema::MEMBERS, &mut |key, value| {
             let schema::Member { id, name, peer_urls, client_urls, learner } =
@@ -218,7 +231,7 @@ impl<R: Read + Seek> EtcdFile<R> {
     }
 
     /// The IDs of former members.
-    pub(super) fn removed_members(&mut self) -> Result<BTreeSet<MemberId>, InvalidFile> {
+    pub(super) fn removed_members(&self) -> Result<BTreeSet<MemberId>, InvalidFile> {
         let mut removed = BTreeSet::new();
         self.bolt.walk(schema::REMOVED, &mut |key, _| {
             let id = u64::from_str_radix(&String::from_utf8_lossy(&key), 16);
@@ -233,31 +246,24 @@ impl<R: Read + Seek> EtcdFile<R> {
         self.consistent_index
     }
 
-    /// Validates every record, using about 30 bytes of memory per live key. `progress` receives the number of bytes
-    /// read.
+    /// Validates every record, using 30 to 60 bytes of memory per live key. `progress` receives the number of bytes
+    /// read, and `visit` each change of a key, oldest first.
     ///
     /// # Errors
     /// See [`InvalidFile`].
-    pub fn check(&mut self, progress: &mut dyn FnMut(u64)) -> Result<Contents, InvalidFile> {
-        self.check_and_visit(progress, &mut |_| {})
-    }
-
-    /// Like [`Self::check`], and also passes each change of a key to `visit`, oldest first.
-    ///
-    /// # Errors
-    /// See [`InvalidFile`].
-    pub fn check_and_visit(
-        &mut self,
+    pub fn check(
+        &self,
         progress: &mut dyn FnMut(u64),
         visit: &mut dyn FnMut(&Change),
     ) -> Result<Contents, InvalidFile> {
         let mut users = 0;
         let mut tree = crate::znode::Summary::default();
-        let mut live_keys = BTreeSet::<[u8; 16]>::new();
+        let mut current_by_key = KeyMap::new();
+        let mut changes = 0;
         let mut leases = 0;
         let mut alarms = Vec::new();
         let compacted = self.point.compacted;
-        let revision = self.visit_items(progress, &mut |item| {
+        let revision = self.visit_items(buckets(), progress, &mut |item| {
             match item {
                 Item::Lease { .. } => leases += 1,
                 Item::User(..) => users += 1,
@@ -266,16 +272,13 @@ impl<R: Read + Seek> EtcdFile<R> {
                 Item::Alarm(alarm) => alarms.push(alarm),
                 Item::Change(change) => {
                     visit(&change);
-                    let key_hash = hash_key(&change.kv.key);
-                    let revision = change.kv.mod_revision;
-                    if change.kind == Kind::Put {
-                        live_keys.insert(key_hash);
-                        return Ok(());
-                    }
+                    let is_put = change.kind == Kind::Put;
+                    let was_live = current_by_key.replace(&change.kv.key, is_put.then_some(changes)).is_some();
+                    changes += 1;
 
                     // Up to the compacted revision, the put before a deletion may be missing.
-                    let was_live = live_keys.remove(&key_hash);
-                    if !was_live && revision > compacted.0 {
+                    let revision = change.kv.mod_revision;
+                    if !is_put && !was_live && revision > compacted.0 {
                         return Err(InvalidFile::Damaged(format!(
                             "revision {revision} deletes a key that does not exist"
                         )));
@@ -290,23 +293,27 @@ impl<R: Read + Seek> EtcdFile<R> {
             Ok(())
         })?;
 
+        let mut current_versions: Vec<u64> = current_by_key.into_values().collect();
+        current_versions.sort_unstable();
         Ok(Contents {
             point: Point { revision, ..self.point.clone() },
-            digest: self.digest.clone(),
-            hash: self.hash()?,
             bytes: self.bolt.bytes(),
             version: self.version.clone(),
-            keys: live_keys.len() as u64,
+            keys: current_versions.len() as u64,
             leases,
             users,
             tree,
             alarms,
             setup: EtcdSetup { release: self.release, is_auth_enabled: self.auth.enabled },
+            current_versions,
         })
     }
 
     /// The CRC-32C of all buckets, which `etcdutl snapshot status` prints.
-    fn hash(&mut self) -> Result<u32, InvalidFile> {
+    ///
+    /// # Errors
+    /// See [`InvalidFile`].
+    pub fn hash(&self) -> Result<u32, InvalidFile> {
         let mut hash = 0;
         for bucket in self.bolt.buckets() {
             hash = crc32c::crc32c_append(hash, &bucket);
@@ -318,66 +325,16 @@ impl<R: Read + Seek> EtcdFile<R> {
         Ok(hash)
     }
 
-    /// Loads a checked file into an empty store. The store is not flushed and has no members yet (`State::rebootstrap`).
-    ///
-    /// # Errors
-    /// Fails if the file has changed since it was opened. The store is then unusable.
-    pub fn load(&mut self, engine: &Engine, progress: &mut dyn FnMut(u64)) -> Result<(), InvalidFile> {
-        let mut batch = Batch::new(engine.view());
-        let mut keys = KeyImporter::new(self.point.compacted);
-        // The file does not say when a lease was granted or a password was set. Leases are dated to the file's applied
-        // index, and passwords to its auth revision.
-        let index = self.point.index;
-        let since = self.auth.revision;
-        let revision = self.visit_items(progress, &mut |item| {
-            match item {
-                Item::Lease { id, ttl_ms } => lease::grant(&mut batch, id, lease::Grant { ttl_ms, index }),
-                Item::Change(change) => import_change(&mut batch, &mut keys, &change),
-                Item::User(name, authpb::User { password: password_hash, roles, options, .. }) => {
-                    let no_password = options.is_some_and(|options| options.no_password);
-                    auth::put_user(&mut batch, &name, &auth::User { no_password, since, password_hash, roles });
-                }
-                Item::Role(name, permissions) => auth::put_role(&mut batch, &name, &permissions),
-                // etcd keeps this bucket without reading it, so it may have added the user again.
-                Item::DeletedUser(name) if auth::user(&batch, &name).is_some() => {}
-                Item::DeletedUser(name) => {
-                    auth::put_deleted_user(&mut batch, &name);
-                    version::require_level(&mut batch, auth::DELETED_USERS_LEVEL);
-                }
-                Item::Quota(quota) => set_quota(&mut batch, quota)?,
-                Item::StorageQuota(quota) => {
-                    quotas::storage::set(&mut batch, quota.bytes);
-                    version::require_level(&mut batch, quotas::storage::LEVEL);
-                }
-                Item::FeatureLevel(level) => version::require_level(&mut batch, level),
-                Item::Znode(item) => item.load(&mut batch)?,
-                // Alarms refer to members of the old cluster.
-                Item::Alarm(_) => {}
-            }
-            if batch.bytes() >= BATCH_BYTES {
-                engine.write(std::mem::replace(&mut batch, Batch::new(engine.view())));
-                // The replacement above is a placeholder whose view predates the write. The next batch must see it.
-                batch = Batch::new(engine.view());
-            }
-            Ok(())
-        })?;
-
-        auth::put_status(&mut batch, self.auth);
-        batch.put(&Key::Meta(MetaKey::Applied), Point { revision, ..self.point.clone() }.into_value());
-        engine.write(batch);
-
-        // `open` has already decided whether a trailing digest is required. This pass only detects a change since then.
-        let digest_is_optional = true;
-        let digest = verify_digest(&mut self.bolt.source, digest_is_optional)?;
-        if digest == self.digest { Ok(()) } else { Err(InvalidFile::Altered) }
+    /// Whether this record of the key bucket is the one that `etcdutl snapshot restore --bump-revision` writes to raise
+    /// the revision.
+    pub(super) fn is_placeholder(&self, position: &[u8], value: &[u8]) -> bool {
+        value.is_empty() && decode_position(position).is_some_and(|(revision, ..)| revision <= self.point.compacted)
     }
 
     /// Decodes and visits the records to import, checks that the history has no gaps, and returns the final revision.
-    ///
-    /// `load` relies on the order of `Table::ALL`. Leases precede keys, because a key is attached only to a lease that
-    /// is already stored. Keys precede prefix quotas, because a quota counts the keys that are already stored.
-    fn visit_items(
-        &mut self,
+    pub(super) fn visit_items(
+        &self,
+        buckets: impl Iterator<Item = &'static [u8]>,
         progress: &mut dyn FnMut(u64),
         visit: &mut dyn FnMut(Item) -> Result<(), InvalidFile>,
     ) -> Result<Revision, InvalidFile> {
@@ -385,16 +342,12 @@ impl<R: Read + Seek> EtcdFile<R> {
         let mut last_revision = compacted.max(Revision::FIRST);
         let mut last_sub: Option<Sub> = None;
         let mut bytes_read = 0;
-        for bucket in Table::ALL.iter().copied().filter_map(bucket_of) {
+        for bucket in buckets {
             self.bolt.walk(bucket, &mut |key, value| {
                 bytes_read += (key.len() + value.len()) as u64;
                 progress(bytes_read);
 
-                // Skip the placeholder that `etcdutl snapshot restore --bump-revision` writes to raise the revision.
-                if bucket == schema::KEY
-                    && value.is_empty()
-                    && decode_position(&key).is_some_and(|(revision, ..)| revision <= compacted)
-                {
+                if bucket == schema::KEY && self.is_placeholder(&key, &value) {
                     return Ok(());
                 }
                 // The other records of this bucket hold etcd's versions, which the new cluster negotiates again.
@@ -425,11 +378,6 @@ impl<R: Read + Seek> EtcdFile<R> {
     }
 }
 
-/// Identifies a key of any length in 16 bytes.
-fn hash_key(key: &[u8]) -> [u8; 16] {
-    *ring::digest::digest(&SHA256, key).as_ref().first_chunk().expect("a digest has 32 bytes")
-}
-
 fn major_and_minor(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.split('.').map_while(|number| number.parse().ok());
     numbers.next().zip(numbers.next())
@@ -446,15 +394,7 @@ fn check_storage_version(value: &[u8]) -> Result<String, InvalidFile> {
 fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
     let name = || String::from_utf8(key.to_vec()).ok();
     match bucket {
-        schema::KEY => {
-            let (revision, sub, kind) = decode_position(key)?;
-            let kv = KeyValue::decode(value).ok().filter(|kv| !kv.key.is_empty())?;
-            let is_valid_put = kv.mod_revision == revision.0
-                && (1..=revision.0).contains(&kv.create_revision)
-                && (1..LARGEST).contains(&kv.version);
-            let change = Change { kind, sub, kv: KeyValue { mod_revision: revision.0, ..kv }, prev: None };
-            (kind == Kind::Delete || is_valid_put).then(|| Item::Change(Box::new(change)))
-        }
+        schema::KEY => decode_change(key, value).ok().map(|change| Item::Change(Box::new(change))),
         schema::LEASE => {
             let lease = schema::Lease::decode(value).ok().filter(|lease| lease.id != 0)?;
             // The minimum TTL depends on the election timeout. With 0 there is no minimum, so the lease keeps its TTL.
@@ -484,26 +424,16 @@ fn decode(bucket: &[u8], key: &Bytes, value: Bytes) -> Option<Item> {
     }
 }
 
-/// Stores one version of a key, and moves the key to that version's lease.
-fn import_change(batch: &mut Batch, keys: &mut KeyImporter, change: &Change) {
-    let old_lease = keys.add(batch, change);
-    let new_lease = LeaseId(change.kv.lease);
-    if old_lease != LeaseId::NONE {
-        lease::detach(batch, old_lease, &change.kv.key);
+/// Decodes a record of the key bucket.
+pub(super) fn decode_change(position: &[u8], value: Bytes) -> Result<Change, InvalidFile> {
+    let invalid = || unreadable(schema::KEY, position);
+    let (revision, sub, kind) = decode_position(position).ok_or_else(invalid)?;
+    let kv = KeyValue::decode(value).ok().filter(|kv| !kv.key.is_empty()).ok_or_else(invalid)?;
+    let is_valid_put = kv.mod_revision == revision.0
+        && (1..=revision.0).contains(&kv.create_revision)
+        && (1..LARGEST).contains(&kv.version);
+    if kind == Kind::Put && !is_valid_put {
+        return Err(invalid());
     }
-    // Old versions may refer to leases that no longer exist.
-    if change.kind == Kind::Put && new_lease != LeaseId::NONE && lease::get(batch, new_lease).is_some() {
-        lease::attach(batch, new_lease, &change.kv.key);
-    }
-}
-
-/// Stores a prefix quota, and counts the imported keys under the prefix towards it.
-fn set_quota(batch: &mut Batch, QuotaSet { prefix, keys, bytes, writes, .. }: QuotaSet) -> Result<(), InvalidFile> {
-    let limits = quotas::Limits { keys, bytes, writes };
-    quotas::set(batch, &prefix, limits).map_err(|error| InvalidFile::Damaged(error.to_string()))?;
-    // Each call counts one batch of the existing keys. `counted_to` is `None` after the last.
-    while quotas::get(batch, &prefix).is_some_and(|quota| quota.counted_to.is_some()) {
-        quotas::count(batch, &prefix);
-    }
-    Ok(())
+    Ok(Change { kind, sub, kv: KeyValue { mod_revision: revision.0, ..kv }, prev: None })
 }

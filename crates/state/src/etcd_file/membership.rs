@@ -1,14 +1,11 @@
 //! The members of an etcd cluster, from one member's database, WAL and `.snap` file.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io::{Read, Seek},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use conclave_storage::types::MemberId;
 
-use super::{EtcdFile, InvalidFile, V2Snapshot, Wal, schema, wal};
+use super::{EtcdFile, InvalidFile, ReadAt, V2Snapshot, Wal, schema, wal};
 use crate::members::{self, Member};
 
 // etcd's `ConfChangeType`.
@@ -43,7 +40,7 @@ impl Membership {
     ///
     /// # Errors
     /// If a member record or a membership change cannot be read.
-    pub fn read(database: &mut EtcdFile<impl Read + Seek>, wal: &Wal, base: &V2Snapshot) -> Result<Self, InvalidFile> {
+    pub fn read(database: &EtcdFile<impl ReadAt>, wal: &Wal, base: &V2Snapshot) -> Result<Self, InvalidFile> {
         let mut membership =
             Self { members: database.members()?, removed: database.removed_members()?, voter_sets: Vec::new() };
         if let Some(is_learner_by_id) = raft_roles(wal, base)? {

@@ -10,7 +10,7 @@
 //!   `etcdutl`, the script again).
 //! - *No file causes a panic or endless loop*: every length is checked against its page, and a walk visits no more
 //!   pages than exist (`tests::damage_never_panics`).
-//! - *Export uses bounded memory and works on a full disk* (`sorter`). It never seeks, so it can be streamed
+//! - *Sorting uses bounded memory and works on a full disk* (`sorter`). Export never seeks, so it can be streamed
 //!   (`bolt::Writer`).
 //!
 //! `restore` handles data directories; `api` and `node` handle streaming and throttling.
@@ -18,12 +18,14 @@
 //! References: etcd's `server/storage/schema`; `docs/disk-format.md`; `docs/decisions/storage.md`.
 
 mod bolt;
+mod key_map;
 mod schema;
 mod sorter;
 
 mod ambiguity;
 mod export;
 mod import;
+mod load;
 mod membership;
 mod replay;
 mod v2;
@@ -36,13 +38,12 @@ pub mod fuzzing;
 #[allow(clippy::unwrap_used)]
 mod tests;
 
-use std::io::{self, Write};
-
-use ring::digest::Context;
+use std::io;
 
 pub use bolt::is_bolt as has_bolt_header;
-pub use export::Export;
+pub use export::{Export, Measurement};
 pub use import::{Contents, EtcdFile, EtcdSetup};
+pub use load::{LoadOptions, PendingLoad};
 pub use membership::Membership;
 pub use replay::replay;
 pub use v2::V2Snapshot;
@@ -70,18 +71,13 @@ pub enum InvalidFile {
     Ambiguous { request: &'static str, user: String },
 }
 
-/// A writer that hashes the bytes passing through it.
-struct HashingWriter<W> {
-    out: W,
-    digest: Context,
-}
+/// A file that several threads can read at once.
+pub trait ReadAt {
+    /// # Errors
+    /// Fails if the file cannot be inspected.
+    fn length(&self) -> io::Result<u64>;
 
-impl<W: Write> Write for HashingWriter<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.out.write(bytes).inspect(|taken| self.digest.update(&bytes[..*taken]))
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
+    /// # Errors
+    /// Fails with `UnexpectedEof` if the file ends before `buffer` is full.
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 }

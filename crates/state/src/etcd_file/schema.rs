@@ -77,10 +77,17 @@ fn list_or_null<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<String
     Option::deserialize(input).map(Option::unwrap_or_default)
 }
 
+/// The length of [`encode_position`] for a put.
+pub(super) const PUT_POSITION_BYTES: usize = 17;
+
 /// Revision, `_`, sub, and `t` on a deletion.
 pub(super) fn encode_position(revision: Revision, sub: Sub, kind: Kind) -> Vec<u8> {
-    let mark: &[u8] = if kind == Kind::Delete { b"t" } else { b"" };
-    [&revision.0.to_be_bytes()[..], b"_", &u64::from(sub.0).to_be_bytes(), mark].concat()
+    let mut bytes = Vec::with_capacity(PUT_POSITION_BYTES + 1);
+    bytes.extend_from_slice(&revision.0.to_be_bytes());
+    bytes.push(b'_');
+    bytes.extend_from_slice(&u64::from(sub.0).to_be_bytes());
+    bytes.extend((kind == Kind::Delete).then_some(b't'));
+    bytes
 }
 
 pub(super) fn decode_position(bytes: &[u8]) -> Option<(Revision, Sub, Kind)> {

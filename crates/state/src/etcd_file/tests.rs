@@ -1,9 +1,9 @@
 //! Round-trip tests. The process test `data::migration` tests against real etcd.
 
-use std::io::Cursor;
+use std::path::Path;
 
 use conclave_storage::{
-    engine::Engine,
+    engine::{Engine, Family, Read},
     types::{LeaseId, LogIndex, Revision, Term},
 };
 use conclave_wire::{
@@ -13,7 +13,7 @@ use conclave_wire::{
 
 use super::{
     bolt::Reader,
-    fuzzing::{bolt, export, import},
+    fuzzing::{bolt, export, import, import_with},
     *,
 };
 use crate::{
@@ -28,7 +28,8 @@ fn trees_fit_their_announced_size() {
         [(0, 4, 0), (1, 4, 0), (9_000, 4, 0), (199, 4, 65_516), (200, 4, 69_597), (301, 9_000, 60_601), (2, 4, 3 << 20)]
     {
         let records: Vec<_> = (0..count).map(|n: u32| (n.to_be_bytes().repeat(key / 4), vec![7; value])).collect();
-        let mut reader = Reader::open(Cursor::new(bolt(&[(b"b", records.clone())]))).unwrap();
+        let file = bolt(&[(b"b", records.clone())]);
+        let reader = Reader::open(&file[..]).unwrap();
         let mut remaining = records.into_iter();
         let same = &mut |key: bytes::Bytes, value: bytes::Bytes| {
             assert!(remaining.next() == Some((key.into(), value.into())));
@@ -51,7 +52,7 @@ fn a_node_larger_than_256_mib_is_read() {
         found.push((value.len(), value[0], value[value.len() - 1]));
         Ok(())
     };
-    Reader::open(Cursor::new(file)).unwrap().walk(b"b", each).unwrap();
+    Reader::open(&file[..]).unwrap().walk(b"b", each).unwrap();
     assert_eq!(found, [(1, 3, 3), (BYTES, 1, 2)]);
 }
 
@@ -69,14 +70,19 @@ fn lived() -> (Engine, Vec<u8>) {
         put("b", 0),
         Kind::Compact(entry::Compact { revision: 5, automatic: false }),
     ];
+    let engine = applied(commands.into_iter());
+    let file = export(&engine);
+    (engine, file)
+}
+
+fn applied(commands: impl Iterator<Item = Kind>) -> Engine {
     let entries = (1..).zip(commands).map(|(index, kind)| {
         let entry = entry::Entry { header: None, command: Some(entry::Command { kind: Some(kind) }) };
         Committed { index: LogIndex(index), term: Term(1), entry: Some(entry), membership: false }
     });
     let engine = Engine::memory();
     assert!(State::open(engine.clone()).apply(entries.collect()).unwrap().iter().all(|one| one.reply.is_ok()));
-    let file = export(&engine);
-    (engine, file)
+    engine
 }
 
 #[test]
@@ -91,6 +97,44 @@ fn export_and_import_round_trip() {
         (at, history, quotas::all(&view), lease::keys(&view, LeaseId(-7)), auth::user(&view, "u"), auth::status(&view))
     });
     assert_eq!(before, after);
+}
+
+fn records(engine: &Engine, family: Family) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let view = engine.view();
+    let mut cursor = view.scan(family, &[], None);
+    let mut all = Vec::new();
+    while cursor.valid() {
+        all.push((cursor.key().to_vec(), cursor.value().to_vec()));
+        cursor.next();
+    }
+    all
+}
+
+/// The keys fill several buckets and exceed the sorter's memory, so it needs a temporary file or a second pass.
+#[test]
+fn an_import_has_the_records_that_the_writes_made() {
+    let put = |n: u32, bytes| {
+        let (key, value) = ((n * 7 % 1_200).to_be_bytes().to_vec().into(), vec![n as u8; bytes].into());
+        Kind::Put(pb::PutRequest { key, value, lease: (n % 3).into(), ..Default::default() })
+    };
+    let delete =
+        |n: u8| Kind::DeleteRange(pb::DeleteRangeRequest { key: vec![0, 0, 0, n].into(), ..Default::default() });
+    let commands = [1, 2].map(|id| Kind::LeaseGrant(entry::LeaseGrant { id, ttl_ms: 9_000 })).into_iter();
+    let commands = commands.chain((0..1_300).map(|n| put(n, 9))).chain((0..20).map(delete));
+    let commands = commands.chain((0..1_150).map(|n| put(n, 60 << 10))).chain((10..30).map(delete));
+    let before = applied(commands);
+    let file = export(&before);
+
+    let current = [Family::Cur, Family::LeaseKeys, Family::Heads];
+    let history = [Family::Log, Family::Idx, Family::Gone];
+    for (with_history, temp_dir) in [(true, Path::new("")), (false, std::env::temp_dir().as_path())] {
+        let after = import_with(&file, false, LoadOptions { with_history, temp_dir }).unwrap();
+        for family in current.into_iter().chain(history) {
+            let is_kept = with_history || current.contains(&family);
+            assert!(records(&after, family) == if is_kept { records(&before, family) } else { vec![] }, "{family:?}");
+        }
+        assert_eq!(mvcc::count_all(&after.view()), mvcc::count_all(&before.view()));
+    }
 }
 
 #[test]

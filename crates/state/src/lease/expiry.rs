@@ -355,6 +355,17 @@ impl Expiry {
             .min()
     }
 
+    /// Returns by when [`Self::take_checkpoints`] must be called: at once if a renewal waits for a clear, and otherwise
+    /// before more than `max_due` leases are due.
+    #[must_use]
+    pub fn next_checkpoints_ms(&self, max_due: usize) -> Option<u64> {
+        let deadlines = self.0.as_ref()?;
+        if !deadlines.clears.is_empty() {
+            return Some(0);
+        }
+        deadlines.checkpoint_times.iter().nth(max_due).map(|(at, _)| *at)
+    }
+
     /// Ids by remaining time, least first.
     #[must_use]
     pub fn list(&self) -> Vec<LeaseId> {

@@ -19,7 +19,7 @@ const PLAIN_VERSION: u8 = 1;
 /// First byte of a checkpointed lease's value.
 const CHECKPOINTED_VERSION: u8 = 2;
 /// The whole value of an attached key's record: its format version.
-const ATTACHED: Bytes = Bytes::from_static(&[1]);
+pub(crate) const ATTACHED: Bytes = Bytes::from_static(&[1]);
 /// Room for a lease's value: the version byte and three varints.
 const VALUE_CAPACITY: usize = 30;
 

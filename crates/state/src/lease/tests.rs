@@ -232,6 +232,20 @@ fn remaining_ttl_is_checkpointed() {
     }
 }
 
+#[test]
+fn a_resting_leader_learns_when_checkpoints_cannot_wait() {
+    let mut expiry = Expiry::new();
+    let leases = [(LeaseId(1), with_full_ttl(10_000)), (LeaseId(2), with_full_ttl(12_000))];
+    expiry.promote(leases.into_iter(), 0, 0, 0);
+    assert_eq!([expiry.next_checkpoints_ms(1), expiry.next_checkpoints_ms(2)], [Some(6_000), None]);
+
+    assert_eq!(expiry.take_checkpoints(6_000, 2, 2).len(), 2);
+    expiry.renew(LeaseId(1), 6_001);
+    assert_eq!(expiry.next_checkpoints_ms(2), Some(0), "the renewal waits for a clear");
+    assert_eq!(expiry.take_checkpoints(6_002, 2, 2).len(), 1);
+    assert_eq!(expiry.next_checkpoints_ms(2), None);
+}
+
 /// A member acknowledges a renewal, restarts, and becomes leader before it reapplies the entry that clears the
 /// checkpoint. The lease must not expire early (simulator seed 20620).
 #[test]

@@ -11,7 +11,7 @@ use super::{
     value::{Stored, decode_gone},
 };
 
-/// The current version of a key, without its value.
+/// The current version of a key, as far as its record has it.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyInfo<'a> {
     pub key: &'a [u8],
@@ -19,6 +19,8 @@ pub struct KeyInfo<'a> {
     pub modified: Revision,
     pub lease: LeaseId,
     pub value_bytes: usize,
+    /// `None` for a large value, which is stored separately.
+    pub inline_value: Option<&'a [u8]>,
 }
 
 /// How [`browse`] continues after a key.
@@ -50,7 +52,8 @@ pub fn browse(read: &impl Read, ranges: &[KeyRange], visit: &mut dyn FnMut(KeyIn
         while cursor.valid() {
             let key = cursor.key();
             let Stored { create, modified, lease, value, .. } = Stored::decode(cursor.value());
-            match visit(KeyInfo { key, create, modified, lease, value_bytes: value.len() }) {
+            let inline_value = (!value.is_large()).then(|| value.encoded());
+            match visit(KeyInfo { key, create, modified, lease, value_bytes: value.len(), inline_value }) {
                 Browse::Next => cursor.next(),
                 Browse::Stop => return,
                 Browse::SkipPrefix(length) => {

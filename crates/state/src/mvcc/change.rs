@@ -307,7 +307,7 @@ fn delete_cost(key: &[u8], record: &[u8]) -> usize {
 }
 
 /// Writes a change to `log` and, if it is indexed, to `idx`.
-pub(super) fn log(batch: &mut Batch, (revision, sub): ChangePosition, record: Record<'_>) {
+fn log(batch: &mut Batch, (revision, sub): ChangePosition, record: Record<'_>) {
     batch.put(&Key::Log { revision, sub }, record.encode());
     if past::is_indexed(&record) {
         batch.put(&Key::Idx { key: record.key.into(), revision, sub }, Bytes::new());

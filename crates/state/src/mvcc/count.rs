@@ -22,6 +22,7 @@ use bytes::Bytes;
 use conclave_storage::engine::{Batch, Cursor, Family, Key, Read};
 
 use super::{
+    RecordSink,
     heads::CurrentKeys,
     query::{KeyRange, Span},
     value::{decode_count, encode_count},
@@ -153,6 +154,33 @@ pub(super) fn split_last_bucket(read: &impl Read, range: &KeyRange) -> (Option<K
 
     let end = Bytes::copy_from_slice(end);
     (Some(KeyRange::Between { from: Bytes::copy_from_slice(from), to: end.clone() }), range.at_or_above(end))
+}
+
+/// Builds the index for keys that arrive in order. It makes half-full buckets, as splits do, and holds their ends.
+#[derive(Default)]
+pub struct BucketBuilder {
+    ends: Vec<Vec<u8>>,
+    keys: u64,
+}
+
+impl BucketBuilder {
+    const BUCKET_KEYS: u64 = MAX_BUCKET_KEYS / 2;
+
+    pub fn add(&mut self, key: &[u8]) {
+        self.keys += 1;
+        if self.keys.is_multiple_of(Self::BUCKET_KEYS) {
+            self.ends.push(end_after(key));
+        }
+    }
+
+    pub fn finish(mut self, out: &mut RecordSink<'_>) {
+        // The last bucket takes the last half-full one too, so that it is not small.
+        self.ends.pop();
+        self.ends.iter().for_each(|end| out(Family::Count, end, &encode_count(Self::BUCKET_KEYS)));
+        if self.keys > 0 {
+            out(Family::Count, &AFTER_ALL, &encode_count(self.keys - self.ends.len() as u64 * Self::BUCKET_KEYS));
+        }
+    }
 }
 
 /// Counts a new key, which must already be in `cur`.

@@ -1,7 +1,8 @@
 //! Converts the key space to and from etcd's layout, a single list ordered by revision.
 //!
 //! The list holds the versions valid at the compacted revision, that revision's deletions, and every later change.
-//! [`export_compacted`] and [`export_history`] export it, and [`KeyImporter`] imports it.
+//! [`export_compacted`] and [`export_history`] export it, and [`import_current`], [`import_indexes`] and
+//! [`LogImporter`] encode its records for the store.
 //!
 //! Conclave spreads the same data over several column families: `cur` has the current version of each key, `log` has
 //! the changes since the compaction, and `gone`, `heads` and `count` are indexes. The `feed` module reads `log`.
@@ -11,23 +12,27 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use conclave_storage::{
-    engine::{Batch, Key, Read, View},
+    engine::{Family, Key, Read, View},
     types::{LeaseId, Revision, Sub},
 };
-use conclave_wire::mvccpb::KeyValue;
-use prost::{
-    Message,
-    encoding::{WireType, encode_key, encode_varint},
-};
+use prost::encoding::encoded_len_varint;
 
 use super::{
-    Change, KeyRange, Kind, Position, count, feed, heads,
+    Change, KeyRange, Kind, Position, feed, heads,
     large::Value,
     lost_history,
     past::{self, MissingHistory},
-    value::{NewVersion, Record, Stored, encode_gone},
+    value::{NewVersion, Record, Stored, encode_gone, put_varint},
     walk::ReadRevision,
 };
+
+// The first byte of each field of `mvccpb.KeyValue`: its number and wire type.
+const KEY: u8 = 1 << 3 | 2;
+const CREATE_REVISION: u8 = 2 << 3;
+const MOD_REVISION: u8 = 3 << 3;
+const VERSION: u8 = 4 << 3;
+const VALUE: u8 = 5 << 3 | 2;
+const LEASE: u8 = 6 << 3;
 
 /// One record of the list.
 #[derive(Clone, Copy)]
@@ -49,49 +54,43 @@ impl Exported<'_> {
     /// The length that [`Self::encode`] produces. This does not read a large value.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
-        let key_len = field_len(self.key.len());
-        let Some(new) = self.new else { return key_len };
-        let numbers_len: usize = self.numeric_fields(new).iter().map(Message::encoded_len).sum();
-        key_len + numbers_len + field_len(new.value.len())
+        let bytes_len = |len: usize| number_len(len as i64) + len;
+        let Some(NewVersion { create, version, lease, value }) = self.new else { return bytes_len(self.key.len()) };
+        let numbers_len: usize = [create.0, self.revision.0, version, lease.0].into_iter().map(number_len).sum();
+        bytes_len(self.key.len()) + numbers_len + bytes_len(value.len())
     }
 
     /// Replaces `out` with the `KeyValue` that etcd stores. Its bytes must be the same, because HashKV covers them.
+    /// Building a `KeyValue` to encode it would copy the key and the value.
     pub fn encode(&self, read: &impl Read, out: &mut Vec<u8>) {
-        const KEY_TAG: u32 = 1;
-        const VALUE_TAG: u32 = 5;
         out.clear();
-        put_field(KEY_TAG, self.key, out);
-        if let Some(new) = self.new {
-            let [before, after] = self.numeric_fields(new);
-            before.encode_raw(out);
-            put_field(VALUE_TAG, &new.value.load(read), out);
-            after.encode_raw(out);
-        }
-    }
-
-    /// Returns two partial messages: the numeric fields that are encoded before the value, and those after it. Writing
-    /// the key and the value separately avoids copying them into a `KeyValue`.
-    fn numeric_fields(&self, NewVersion { create, version, lease, .. }: NewVersion<'_>) -> [KeyValue; 2] {
-        [
-            KeyValue { create_revision: create.0, mod_revision: self.revision.0, version, ..KeyValue::default() },
-            KeyValue { lease: lease.0, ..KeyValue::default() },
-        ]
+        put_bytes(KEY, self.key, out);
+        let Some(NewVersion { create, version, lease, value }) = self.new else { return };
+        put_number(CREATE_REVISION, create.0, out);
+        put_number(MOD_REVISION, self.revision.0, out);
+        put_number(VERSION, version, out);
+        put_bytes(VALUE, &value.load(read), out);
+        put_number(LEASE, lease.0, out);
     }
 }
 
-/// The number of bytes that [`put_field`] appends for `len` bytes of content.
-fn field_len(len: usize) -> usize {
-    const TAG_BYTES: usize = 1;
-    if len == 0 { 0 } else { TAG_BYTES + prost::length_delimiter_len(len) + len }
+/// The number of bytes that [`put_number`] appends.
+fn number_len(number: i64) -> usize {
+    if number == 0 { 0 } else { 1 + encoded_len_varint(number.cast_unsigned()) }
+}
+
+/// Appends a protobuf `int64` field. As in proto3, a zero is omitted.
+fn put_number(field: u8, number: i64, out: &mut Vec<u8>) {
+    if number != 0 {
+        out.push(field);
+        put_varint(out, number.cast_unsigned());
+    }
 }
 
 /// Appends a protobuf `bytes` field. As in proto3, an empty one is omitted.
-fn put_field(tag: u32, bytes: &[u8], out: &mut Vec<u8>) {
-    if !bytes.is_empty() {
-        encode_key(tag, WireType::LengthDelimited, out);
-        encode_varint(bytes.len() as u64, out);
-        out.extend_from_slice(bytes);
-    }
+fn put_bytes(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
+    put_number(field, bytes.len() as i64, out);
+    out.extend_from_slice(bytes);
 }
 
 /// Visits the records up to the compacted revision, in no particular order. History readable at `at` must not be
@@ -142,57 +141,75 @@ fn existed_at(read: &impl Read, key: &[u8], revision: Revision) -> Result<bool, 
     Ok(found)
 }
 
-/// Imports the list into an empty key space.
+/// Receives an encoded record of the store: its family, key and value.
+pub type RecordSink<'s> = dyn FnMut(Family, &[u8], &[u8]) + 's;
+
+/// Returns the version that a put made.
+fn stored(Change { sub, kv, .. }: &Change) -> Stored<'_> {
+    Stored {
+        create: Revision(kv.create_revision),
+        modified: Revision(kv.mod_revision),
+        sub: *sub,
+        version: kv.version,
+        lease: LeaseId(kv.lease),
+        value: Value::Inline(&kv.value),
+    }
+}
+
+fn record<'a>(change: &'a Change, replaced: Option<&'a Change>) -> Record<'a> {
+    let Stored { create, version, lease, value, .. } = stored(change);
+    let new = (change.kind == Kind::Put).then_some(NewVersion { create, version, lease, value });
+    Record { key: &change.kv.key, new, before: replaced.map(stored) }
+}
+
+/// Encodes the records of `cur` and `heads` for a key's last change, which is a put.
+pub fn import_current(put: &Change, out: &mut RecordSink<'_>) {
+    let version = stored(put);
+    out(Family::Cur, &put.kv.key, &version.encode());
+    if let Some(head) = heads::head_of(&put.kv.key, version) {
+        out(Family::Heads, &put.kv.key, &head);
+    }
+}
+
+/// Encodes the records of `idx` and `gone` for a change above the compacted revision.
+pub fn import_indexes(change: &Change, out: &mut RecordSink<'_>) {
+    let key = &change.kv.key[..];
+    let revision = Revision(change.kv.mod_revision);
+    if past::is_indexed(&record(change, None)) {
+        out(Family::Idx, &Key::Idx { key: key.into(), revision, sub: change.sub }.bytes(), &[]);
+    }
+    if change.kind == Kind::Delete {
+        out(Family::Gone, key, &encode_gone(revision));
+    }
+}
+
+/// Encodes the records of `log`, in order.
 ///
 /// Below the compacted revision the list may have extra records, as etcd's does during compaction. Above it, the list
 /// must have no gaps and delete only existing keys.
-pub struct KeyImporter {
+pub struct LogImporter {
     compacted: Revision,
     /// Next sub-revision of the compacted revision. Its changes are renumbered, because etcd keeps only some and `log`
     /// allows no gaps.
     next_compacted_sub: Sub,
 }
 
-impl KeyImporter {
+impl LogImporter {
     #[must_use]
     pub fn new(compacted: Revision) -> Self {
         Self { compacted, next_compacted_sub: Sub(0) }
     }
 
-    /// Imports the next record, keeping its revisions and version. Returns the key's previous lease.
-    pub fn add(&mut self, batch: &mut Batch, change: &Change) -> LeaseId {
-        let Change { kind, sub, kv, .. } = change;
-        let key = &kv.key[..];
-        let revision = Revision(kv.mod_revision);
-        let sub = *sub;
-        let create = Revision(kv.create_revision);
-        let version = kv.version;
-        let lease = LeaseId(kv.lease);
-        let value = Value::Inline(&kv.value);
-
-        let encoded = batch.get(&Key::Cur(key));
-        let before = encoded.as_deref().map(Stored::decode);
-        let new = (*kind == Kind::Put).then_some(NewVersion { create, version, lease, value });
+    /// Imports the list's next record. `replaced` is the put of the version that it replaces.
+    pub fn add(&mut self, change: &Change, replaced: Option<&Change>, out: &mut RecordSink<'_>) {
+        let revision = Revision(change.kv.mod_revision);
         // The log has nothing below the compacted revision, and no replaced versions at it.
         if revision > self.compacted {
-            super::change::log(batch, (revision, sub), Record { key, new, before });
+            out(Family::Log, &Key::Log { revision, sub: change.sub }.bytes(), &record(change, replaced).encode());
         } else if revision == self.compacted {
-            batch.put(&Key::Log { revision, sub: self.next_compacted_sub }, Record { key, new, before: None }.encode());
+            let key = Key::Log { revision, sub: self.next_compacted_sub };
+            out(Family::Log, &key.bytes(), &record(change, None).encode());
             self.next_compacted_sub = self.next_compacted_sub.next();
         }
-
-        let after = new.map(|_| Stored { create, modified: revision, sub, version, lease, value });
-        heads::update(batch, key, before, after);
-        if let Some(after) = after {
-            batch.put(&Key::Cur(key), after.encode());
-            if before.is_none() {
-                count::created(batch, key);
-            }
-        } else if before.is_some() {
-            batch.delete(&Key::Cur(key));
-            batch.put(&Key::Gone(key), encode_gone(revision));
-            count::deleted(batch, &[key]);
-        }
-        before.map_or(LeaseId::NONE, |before| before.lease)
     }
 }

@@ -48,9 +48,14 @@ fn encode(version: Stored<'_>) -> Bytes {
     Stored { value: Value::Inline(&[]), ..version }.encode()
 }
 
+/// Returns the head of this version of `key`, if it gets one.
+pub(super) fn head_of(key: &[u8], version: Stored<'_>) -> Option<Bytes> {
+    needs_head(key, &version).then(|| encode(version))
+}
+
 /// Writes or deletes the head of `key` to match a change in `cur`. `None` means that the key does not exist.
 pub(super) fn update(batch: &mut Batch, key: &[u8], before: Option<Stored<'_>>, after: Option<Stored<'_>>) {
-    let head = after.filter(|after| needs_head(key, after)).map(encode);
+    let head = after.and_then(|after| head_of(key, after));
     if head.is_some() || before.is_some_and(|before| needs_head(key, &before)) {
         batch.set_head(key, head);
     }

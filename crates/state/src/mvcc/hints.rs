@@ -13,14 +13,14 @@
 
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
 use conclave_storage::{
-    engine::{HintScan, Key, Read, View},
+    engine::{HintScan, Read, View},
     types::{Revision, Sub},
 };
 
 use super::{
     Effort, feed,
+    log_reader::LogReader,
     value::{ChangePosition, Record},
 };
 
@@ -48,14 +48,18 @@ impl<'r> ListHints<'r> {
         Self { view, revision, from, to, scan: None }
     }
 
-    /// Returns the change that replaced the version which `key` had at the revision, if a hint leads to it.
-    pub(super) fn follow(&self, key: &[u8]) -> Option<(ChangePosition, Bytes)> {
-        let (revision, sub) = self.view.hints().get(key, self.revision)?;
-        let encoded = self.view.get(&Key::Log { revision, sub })?;
-        let change = Record::decode(&encoded);
+    /// Moves `log` to the change that replaced the version which `key` had at the revision, if a hint leads to it.
+    pub(super) fn follow(
+        &self,
+        key: &[u8],
+        log: &mut LogReader<'_, impl Read>,
+        effort: &mut Effort,
+    ) -> Option<ChangePosition> {
+        let position = self.view.hints().get(key, self.revision)?;
+        log.move_to(position, effort);
+        let change = Record::decode(log.record()?);
         // The table of hints does not store keys, so a hint may be wrong.
-        let is_right = change.key == key && replaces_version_at(&change, self.revision);
-        is_right.then_some(((revision, sub), encoded))
+        (change.key == key && replaces_version_at(&change, self.revision)).then_some(position)
     }
 
     /// Records a lookup that a hint would have saved, and continues the scan if that is due.

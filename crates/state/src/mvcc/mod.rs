@@ -75,6 +75,7 @@ mod value;
 mod effort;
 mod heads;
 mod hints;
+mod log_reader;
 mod past;
 mod query;
 mod select;
@@ -104,10 +105,12 @@ pub mod tests;
 pub use browse::{Browse, KeyInfo, browse, count_in, last_deletion};
 pub use change::{Change, Changes, Deleted, Kind};
 pub use compact::{Savings, compact, forget_replaced};
-pub use count::count_all;
+pub use count::{BucketBuilder, count_all};
 pub use deleted::{deletion_of_key, visit_deleted};
 pub use effort::Effort;
-pub use exchange::{Exported, KeyImporter, export_compacted, export_history};
+pub use exchange::{
+    Exported, LogImporter, RecordSink, export_compacted, export_history, import_current, import_indexes,
+};
 pub use feed::{FeedChunk, Interest, Needs, changes_of, feed, feed_matching};
 pub use hash::{HashKv, hash_compaction, hash_kv, hash_published};
 pub use heads::Backfill;

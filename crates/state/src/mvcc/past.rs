@@ -27,6 +27,7 @@ use super::{
     Effort, ReadView,
     heads::CurrentKeys,
     hints::ListHints,
+    log_reader::LogReader,
     query::{KeyRange, Span},
     value::{ChangePosition, Record, Stored, corrupt, decode_gone},
     walk::{Fields, Visit},
@@ -139,7 +140,7 @@ pub(super) fn walk(
 
         let latest = current.map(|current| current.change_position());
         let change = history.deciding_change(key, latest, effort)?;
-        let replaced = change.as_ref().and_then(|(_, encoded)| Record::decode(encoded).before);
+        let replaced = change.and_then(|_| history.last_change()?.before);
         let Some(version) = replaced.filter(|version| history.is_old_enough(version)) else {
             return Ok(ControlFlow::Continue(()));
         };
@@ -180,8 +181,8 @@ pub fn first_change(view: &ReadView, ranges: &[&KeyRange], from: Revision) -> Op
         }
         let mut history = History::new(&view.view, Span::One(&key), read_revision, Fields::Metadata);
         let change = history.deciding_change(&key, latest, &mut effort).ok()?;
-        let Some(((changed_at, _sub), encoded)) = change else { continue };
-        let first_of_key = match Record::decode(&encoded).before {
+        let Some((changed_at, _sub)) = change else { continue };
+        let first_of_key = match history.last_change()?.before {
             // `deciding_change` does not follow a key that was created since `from` all the way back to its creation.
             Some(replaced) if replaced.create >= from => replaced.create,
             _ => changed_at,
@@ -222,6 +223,7 @@ struct History<'r, R> {
     /// A cursor over `idx`, opened for the first key that has changed.
     indexed: Option<Cursor<'r>>,
     hints: Option<ListHints<'r>>,
+    log: LogReader<'r, R>,
 }
 
 impl<'r, R: Read> History<'r, R> {
@@ -230,7 +232,7 @@ impl<'r, R: Read> History<'r, R> {
             Span::List { from, to } => read.as_view().map(|view| ListHints::new(view, revision, from, to)),
             Span::Empty | Span::One(_) => None,
         };
-        Self { read, span, revision, fields, indexed: None, hints }
+        Self { read, span, revision, fields, indexed: None, hints, log: LogReader::new(read) }
     }
 
     /// Returns whether `version` existed by the read revision. If the read needs only create revisions, it is enough
@@ -241,8 +243,8 @@ impl<'r, R: Read> History<'r, R> {
     }
 
     /// Follows the changes of `key` backwards, to one that replaced the wanted version or shows that the key was
-    /// created after the read revision. Returns that change's position and encoded [`Record`], or `None` if no change
-    /// follows the read revision.
+    /// created after the read revision. Returns that change's position, or `None` if no change follows the read
+    /// revision.
     ///
     /// `latest` is the position of the change that wrote the current version, or `None` if the key is now deleted.
     fn deciding_change(
@@ -250,35 +252,42 @@ impl<'r, R: Read> History<'r, R> {
         key: &[u8],
         latest: Option<ChangePosition>,
         effort: &mut Effort,
-    ) -> Result<Option<(ChangePosition, Bytes)>, MissingHistory> {
-        effort.spend(Effort::LOOKUP_UNITS);
-        if let Some(change) = self.hints.as_ref().and_then(|hints| hints.follow(key)) {
-            return Ok(Some(change));
+    ) -> Result<Option<ChangePosition>, MissingHistory> {
+        if let Some(position) = self.hints.as_ref().and_then(|hints| hints.follow(key, &mut self.log, effort)) {
+            return Ok(Some(position));
         }
 
-        let Some(mut position) = self.first_indexed(key).or(latest) else { return Ok(None) };
+        let Some(mut position) = self.first_indexed(key, effort).or(latest) else { return Ok(None) };
         loop {
-            let (revision, sub) = position;
-            let encoded = self.read.get(&Key::Log { revision, sub }).ok_or(MissingHistory)?;
-            let change = Record::decode(&encoded);
+            self.log.move_to(position, effort);
+            let encoded = self.log.record().ok_or(MissingHistory)?;
+            let change = Record::decode(encoded);
             // Go further back only if the key already existed at the revision, and the replaced version is still too new.
             let too_new = change.before.filter(|before| before.create <= self.revision && !self.is_old_enough(before));
             let earlier = too_new.map(|version| version.change_position());
             if change.key != key || earlier.is_some_and(|earlier| earlier >= position) {
-                corrupt("superseding change", &encoded);
+                corrupt("superseding change", encoded);
             }
-            let Some(earlier) = earlier else { return Ok(Some((position, encoded))) };
+            let Some(earlier) = earlier else { return Ok(Some(position)) };
 
             position = earlier;
-            effort.spend(Effort::LOOKUP_UNITS);
             if let Some(hints) = &mut self.hints {
                 hints.add_avoidable_lookup(effort);
             }
         }
     }
 
+    /// Returns the change that [`Self::deciding_change`] has just found.
+    fn last_change(&self) -> Option<Record<'_>> {
+        self.log.record().map(Record::decode)
+    }
+
     /// Returns the first change of `key` after the revision that `idx` lists.
-    fn first_indexed(&mut self, key: &[u8]) -> Option<ChangePosition> {
+    fn first_indexed(&mut self, key: &[u8], effort: &mut Effort) -> Option<ChangePosition> {
+        if self.indexed.as_ref().is_some_and(|indexed| !indexed.valid()) {
+            return None;
+        }
+
         let Self { read, span, .. } = *self;
         let start = idx_key(key, (self.revision.next(), Sub(0)));
         let end = idx_key(key, END);
@@ -286,7 +295,12 @@ impl<'r, R: Read> History<'r, R> {
             Span::List { to, .. } => read.scan(Family::Idx, &start, to.map(Key::idx_prefix).as_deref()),
             Span::Empty | Span::One(_) => read.scan(Family::Idx, &start, Some(&end)),
         });
-        indexed.seek(&start);
+        // The cursor is usually at the previous key's only entry, and a step costs less than a seek.
+        if indexed.valid() && indexed.key() < start.as_slice() {
+            effort.spend(1);
+            indexed.next();
+            indexed.seek(&start);
+        }
         (indexed.valid() && indexed.key() < end.as_slice()).then(|| decode_idx_position(indexed.key()))
     }
 }

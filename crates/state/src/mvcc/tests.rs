@@ -550,8 +550,6 @@ fn equals_the_model_after_export_and_import() {
         let compacted = world.at.revision;
         world.revision(&[Op::Put(b"b".to_vec(), Vec::new(), 0), Op::Delete(KeyRange::From("ab".into()))]);
         world.compact(compacted.0.max(world.at.compacted.0 + 1));
-        let other = Engine::memory();
-        let (mut batch, mut importer) = (Batch::new(other.view()), KeyImporter::new(world.at.compacted));
         let (view, mut changes) = (world.engine.view(), Vec::new());
         export_compacted(&view, world.at, &mut |record| changes.push(decode_exported(&view, record)));
         changes.sort_by_key(|change| (change.kv.mod_revision, change.sub));
@@ -560,11 +558,13 @@ fn equals_the_model_after_export_and_import() {
             ControlFlow::Continue(())
         });
         assert!(changes.is_sorted_by(|a, b| (a.kv.mod_revision, a.sub) < (b.kv.mod_revision, b.sub)));
-        for change in &changes {
-            importer.add(&mut batch, change);
-        }
-        other.write(batch);
-        world.engine = other;
+
+        let Position { revision, compacted } = world.at;
+        let (index, term) = (conclave_storage::types::LogIndex(1), conclave_storage::types::Term(1));
+        let point = crate::state::Point { index, term, revision, compacted, conf_state: Bytes::new() };
+        let mut file = Vec::new();
+        crate::etcd_file::Measurement::new(view, point, "".as_ref()).finish().write(&mut file).unwrap();
+        world.engine = crate::etcd_file::fuzzing::import(&file, false).unwrap();
         world.check();
         run(&mut world, 16);
     }

@@ -27,7 +27,7 @@ pub struct Checker {
     digest: Digest,
     /// The number of records so far in each family, which the footer must confirm.
     counts: [u64; Family::ALL.len()],
-    /// The last record's family and key.
+    /// The family and key of the last record in the previous blocks.
     last: Option<(Family, Bytes)>,
     /// The applied-index record, which holds the state's position.
     applied: Option<Bytes>,
@@ -148,7 +148,7 @@ impl Checker {
         mut body: Bytes,
         offset: u64,
     ) -> Result<Records, InvalidSnapshot> {
-        let mut records = Vec::new();
+        let mut records: Vec<(Bytes, Bytes)> = Vec::new();
         for _ in 0..count {
             let (key, value) = format::take_record(&mut body).ok_or(InvalidSnapshot::Block(offset))?;
             let decoded = Key::decode(family, &key).map_err(|_| InvalidSnapshot::Block(offset))?;
@@ -159,14 +159,19 @@ impl Checker {
                 _ => {}
             }
 
-            let is_in_order =
-                self.last.as_ref().is_none_or(|(last_family, last_key)| (*last_family, last_key) < (family, &key));
+            let is_in_order = match records.last() {
+                Some((previous, _)) => *previous < key,
+                None => self.last.as_ref().is_none_or(|(last_family, last)| (*last_family, last) < (family, &key)),
+            };
             if !is_in_order {
                 return Err(InvalidSnapshot::Order(offset));
             }
-            self.last = Some((family, key.clone()));
             self.counts[family as usize] += 1;
             records.push((key, value));
+        }
+
+        if let Some((key, _)) = records.last() {
+            self.last = Some((family, key.clone()));
         }
         if body.is_empty() { Ok(Records { family, records }) } else { Err(InvalidSnapshot::Block(offset)) }
     }

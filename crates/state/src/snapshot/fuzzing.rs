@@ -95,7 +95,7 @@ fn validate_saved(file: &[u8]) -> Option<SnapshotMeta> {
 fn validate_stream(file: &[u8], chunk_size: usize) -> Option<SnapshotMeta> {
     let mut validator = StreamValidator::new();
     file.chunks(chunk_size).try_for_each(|chunk| validator.push(chunk, &mut |_| {})).ok()?;
-    validator.finish(&mut |_| {}).ok()
+    validator.finish(&mut |_| {}).ok().map(|(meta, _)| meta)
 }
 
 /// Fixes the checksums, counts and digest, so that fuzzing reaches the data they cover.

@@ -7,7 +7,7 @@
 //!
 //! The data before the digest is a multiple of 512 bytes, so the file size alone shows whether the digest is present.
 
-use ring::digest::{Context, SHA256};
+use ring::digest::{Context, Digest, SHA256};
 
 use super::{
     Checker, Records, SnapshotMeta,
@@ -71,6 +71,8 @@ pub struct SavedValidator {
     /// Bytes of the snapshot that have not arrived yet.
     snapshot_remaining: u64,
     padding_remaining: u64,
+    /// The padding so far. It is hashed last, so that `digest` covers only the snapshot until then.
+    padding: Vec<u8>,
     trailer: Vec<u8>,
 }
 
@@ -98,14 +100,15 @@ impl SavedValidator {
             digest: Context::new(&SHA256),
             snapshot_remaining,
             padding_remaining,
+            padding: Vec::new(),
             trailer: Vec::new(),
         })
     }
 
-    /// Returns the snapshot's length according to the trailer. Valid only before the first `push`.
+    /// Returns the SHA-256 of the bytes so far, without padding and trailer.
     #[must_use]
-    pub fn snapshot_bytes(&self) -> u64 {
-        self.snapshot_remaining
+    pub fn snapshot_digest(&self) -> Digest {
+        self.digest.clone().finish()
     }
 
     /// Takes the file's next bytes, and calls `on_block` with the records of each block that has been checked.
@@ -118,7 +121,7 @@ impl SavedValidator {
 
         self.checker.push(snapshot, on_block)?;
         self.digest.update(snapshot);
-        self.digest.update(padding);
+        self.padding.extend_from_slice(padding);
         if padding.iter().any(|byte| *byte != 0) || self.trailer.len() + trailer.len() > SAVED_TAIL_BYTES {
             return Err(InvalidSnapshot::End);
         }
@@ -130,17 +133,24 @@ impl SavedValidator {
     ///
     /// # Errors
     /// Fails if the file is incomplete or corrupt.
-    pub fn finish(mut self) -> Result<SnapshotMeta, InvalidSnapshot> {
+    pub fn finish(self) -> Result<SnapshotMeta, InvalidSnapshot> {
+        self.finish_with_digest().map(|(meta, _)| meta)
+    }
+
+    fn finish_with_digest(mut self) -> Result<(SnapshotMeta, Digest), InvalidSnapshot> {
         if self.trailer.len() < SAVED_TAIL_BYTES || !self.checker.is_complete() {
             return Err(InvalidSnapshot::Short);
         }
 
         let (magic_and_length, stored_digest) = self.trailer.split_at(MAGIC_AND_LENGTH_BYTES);
+        self.digest.update(&self.padding);
         self.digest.update(magic_and_length);
-        if self.digest.finish().as_ref() != stored_digest {
+        if self.digest.clone().finish().as_ref() != stored_digest {
             return Err(InvalidSnapshot::End);
         }
-        self.checker.meta().cloned().ok_or(InvalidSnapshot::Short)
+
+        self.digest.update(stored_digest);
+        Ok((self.checker.meta().cloned().ok_or(InvalidSnapshot::Short)?, self.digest.finish()))
     }
 }
 
@@ -176,6 +186,7 @@ impl StreamValidator {
             digest: Context::new(&SHA256),
             snapshot_remaining: u64::MAX,
             padding_remaining: 0,
+            padding: Vec::new(),
             trailer: Vec::new(),
         };
         Self { saved, held_back: Vec::new(), length: 0 }
@@ -187,18 +198,21 @@ impl StreamValidator {
     /// Fails permanently if the data is invalid.
     pub fn push(&mut self, bytes: &[u8], on_block: &mut dyn FnMut(Records)) -> Result<(), InvalidSnapshot> {
         self.length += bytes.len() as u64;
-        self.held_back.extend_from_slice(bytes);
-        let ready = self.held_back.len().saturating_sub(MAX_PADDED_TRAILER_BYTES);
-        self.saved.push(&self.held_back[..ready], on_block)?;
-        self.held_back.drain(..ready);
+        let (ready, end) = bytes.split_at(bytes.len().saturating_sub(MAX_PADDED_TRAILER_BYTES));
+        let released = (self.held_back.len() + end.len()).saturating_sub(MAX_PADDED_TRAILER_BYTES);
+        self.saved.push(&self.held_back[..released], on_block)?;
+        self.saved.push(ready, on_block)?;
+
+        self.held_back.drain(..released);
+        self.held_back.extend_from_slice(end);
         Ok(())
     }
 
-    /// Returns the snapshot's metadata.
+    /// Returns the snapshot's metadata, and the SHA-256 of the whole file.
     ///
     /// # Errors
     /// Fails if the stream was incomplete or corrupt.
-    pub fn finish(mut self, on_block: &mut dyn FnMut(Records)) -> Result<SnapshotMeta, InvalidSnapshot> {
+    pub fn finish(mut self, on_block: &mut dyn FnMut(Records)) -> Result<(SnapshotMeta, Digest), InvalidSnapshot> {
         let trailer = self.held_back.last_chunk().ok_or(InvalidSnapshot::Short)?;
         let whole_file = SavedValidator::new(self.length, trailer).map_err(|reason| match reason {
             // The trailer's magic is missing although the snapshot's header was valid, so the file is truncated.
@@ -212,6 +226,6 @@ impl StreamValidator {
             whole_file.snapshot_remaining.checked_sub(validated_bytes).ok_or(InvalidSnapshot::End)?;
         self.saved.padding_remaining = whole_file.padding_remaining;
         self.saved.push(&self.held_back, on_block)?;
-        self.saved.finish()
+        self.saved.finish_with_digest()
     }
 }

@@ -396,7 +396,9 @@ fn validate_file(file: &[u8], chunk_size: usize) -> Result<SnapshotMeta, Invalid
 fn validate_stream(file: &[u8], chunk_size: usize) -> Result<SnapshotMeta, InvalidSnapshot> {
     let mut validator = StreamValidator::new();
     file.chunks(chunk_size).try_for_each(|chunk_size| validator.push(chunk_size, &mut |_| {}))?;
-    validator.finish(&mut |_| {})
+    let (meta, digest) = validator.finish(&mut |_| {})?;
+    assert_eq!(digest.as_ref(), ring::digest::digest(&ring::digest::SHA256, file).as_ref());
+    Ok(meta)
 }
 
 #[test]

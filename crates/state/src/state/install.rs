@@ -85,11 +85,11 @@ impl NextState {
     /// Panics if a record is invalid. Records are validated on receipt.
     pub fn add<'r>(&mut self, records: impl Iterator<Item = (Family, &'r [u8], Bytes)>) {
         for (family, key, value) in records {
-            let key = Key::decode(family, key).expect("the snapshot was validated before installation");
-            if key == Key::Meta(MetaKey::Applied) {
+            let decoded = Key::decode(family, key).expect("the snapshot was validated before installation");
+            if decoded == Key::Meta(MetaKey::Applied) {
                 self.applied = Some(value.clone());
             }
-            self.store.add(&key, value);
+            self.store.add(family, key, &value);
         }
     }
 

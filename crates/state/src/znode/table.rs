@@ -156,7 +156,7 @@ pub(super) fn get_part(read: &impl Read, table: u8, path: &str) -> Bytes {
 pub(super) fn put(batch: &mut Batch, key: &[u8], record: &impl Message) {
     let mut value = Vec::with_capacity(1 + record.encoded_len());
     value.push(VERSION);
-    record.encode(&mut value).expect("a vector grows");
+    record.encode_raw(&mut value);
     batch.put(&Key::Zk(key), value.into());
 }
 

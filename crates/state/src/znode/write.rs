@@ -155,11 +155,11 @@ impl Executor<'_, '_> {
 
     fn set_data(&mut self, SetData { path, data, version }: &SetData) -> Result<OpResult, Code> {
         require(is_valid_path(path), Code::BadArguments)?;
-        let old_bytes = self.access(path, perms::WRITE)?.data_bytes();
+        let node = self.access(path, perms::WRITE)?;
+        let (old_bytes, current) = (node.data_bytes(), node.fields.version);
         let new_bytes = data.as_ref().map_or(0, Bytes::len) as u64;
         let change = Usage { count: 0, bytes: new_bytes.cast_signed() - old_bytes.cast_signed() };
         self.check_quotas(path, change)?;
-        let current = self.edit.existing(path).fields.version;
         let version = self.next_version(current, *version)?;
 
         let zxid = self.edit.zxid;

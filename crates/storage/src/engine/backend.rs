@@ -120,8 +120,8 @@ pub trait RawCursor: Send + Sync {
 
 /// New contents for the store that created this value.
 pub trait RawReplacement: Send + Sync {
-    /// Adds an entry. Keys must ascend within a family, and families must follow the order of [`Family::ALL`].
-    fn add(&mut self, family: Family, key: &[u8], value: Bytes);
+    /// Adds an entry. Keys must ascend within a family, and families must not interleave.
+    fn add(&mut self, family: Family, key: &[u8], value: &[u8]);
     /// Waits until all entries are written. No more may be added.
     fn seal(&mut self) {}
     /// Whether the entries were discarded because the disk is full. Final only after `seal`.
@@ -130,6 +130,8 @@ pub trait RawReplacement: Send + Sync {
     }
     /// Replaces the store's contents atomically and durably.
     fn commit(self: Box<Self>);
+    /// Adds the entries to the store's contents, durably but not atomically.
+    fn ingest(self: Box<Self>);
 }
 
 /// Describes apparent corruption. The caller compares successive errors to confirm it.

@@ -228,8 +228,8 @@ struct MemoryReplacement {
 }
 
 impl RawReplacement for MemoryReplacement {
-    fn add(&mut self, family: Family, key: &[u8], value: Bytes) {
-        self.entries.push((family, key.to_vec(), value));
+    fn add(&mut self, family: Family, key: &[u8], value: &[u8]) {
+        self.entries.push((family, key.to_vec(), Bytes::copy_from_slice(value)));
     }
 
     fn is_out_of_space(&self) -> bool {
@@ -237,9 +237,19 @@ impl RawReplacement for MemoryReplacement {
     }
 
     fn commit(self: Box<Self>) {
+        self.install(MemoryState::delete_all);
+    }
+
+    fn ingest(self: Box<Self>) {
+        self.install(|_| {});
+    }
+}
+
+impl MemoryReplacement {
+    fn install(self, prepare: impl FnOnce(&mut MemoryState)) {
         let mut state = self.engine.lock();
         state.sequence += 1;
-        state.delete_all();
+        prepare(&mut state);
         for (family, key, value) in self.entries {
             state.set(family, key, Some(value));
         }

@@ -193,9 +193,9 @@ impl Caches {
 pub struct Replacement(Box<dyn RawReplacement>);
 
 impl Replacement {
-    /// Adds an entry. Keys must ascend within a family, and families must follow the order of [`Family::ALL`].
-    pub fn add(&mut self, key: &Key<'_>, value: Bytes) {
-        self.0.add(key.family(), &key.bytes(), value);
+    /// Adds an entry with an encoded key. Keys must ascend within a family, and families must not interleave.
+    pub fn add(&mut self, family: Family, key: &[u8], value: &[u8]) {
+        self.0.add(family, key, value);
     }
 
     /// Waits until all entries are written, so that [`Self::is_out_of_space`] is final. No more may be added.
@@ -321,10 +321,20 @@ impl Engine {
     /// Replaces the store's contents atomically and durably. Open views keep the old contents. This blocks, and must
     /// not run concurrently with a write. `by` must come from this engine.
     pub fn replace(&self, by: Replacement) {
+        self.invalidate_caches(|| by.0.commit());
+    }
+
+    /// Adds `tables` to a store that is being created, and has no entries in their families. This is cheaper than
+    /// [`Engine::replace`], and durable, but not atomic.
+    pub fn ingest(&self, tables: Replacement) {
+        self.invalidate_caches(|| tables.0.ingest());
+    }
+
+    fn invalidate_caches(&self, change: impl FnOnce()) {
         self.caches.empty_ranges.before_replace();
         self.caches.counts.before_replace(self.caches.next_batch_number());
         self.caches.auth.before_change(self.caches.next_batch_number());
-        self.caches.recent.replace(|| self.caches.prefetched.replace(|| by.0.commit()));
+        self.caches.recent.replace(|| self.caches.prefetched.replace(change));
     }
 
     /// Makes all writes durable, atomically across families. Blocks.

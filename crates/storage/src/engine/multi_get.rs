@@ -4,8 +4,6 @@
 //! every table (`docs/decisions/storage.md`), so keys are read by cursor while they stay close together, and the rest
 //! are looked up.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 
 use super::{Family, Key, Read, View};
@@ -19,14 +17,14 @@ const MAX_BATCH_KEYS: usize = 32;
 
 /// The values read so far.
 #[derive(Default)]
-struct ValuesRead {
-    values: Vec<Option<Bytes>>,
-    bytes: usize,
+pub(super) struct ValuesRead {
+    pub(super) values: Vec<Option<Bytes>>,
+    pub(super) bytes: usize,
     largest: usize,
 }
 
 impl ValuesRead {
-    fn push(&mut self, value: Option<Bytes>) {
+    pub(super) fn push(&mut self, value: Option<Bytes>) {
         let bytes = value.as_ref().map_or(0, Bytes::len);
         self.bytes += bytes;
         self.largest = self.largest.max(bytes);
@@ -50,13 +48,7 @@ impl View {
         debug_assert!(keys.iter().all(|key| key.family() == family), "the keys are of one family");
         let encoded: Vec<_> = keys.iter().map(|key| key.bytes()).collect();
 
-        let may_be_neighbours = keys.len() >= MIN_CURSOR_KEYS && encoded.is_sorted();
-        let mut found = if may_be_neighbours {
-            // A bounded scan gives up at a long run of tombstones. Its results are then discarded.
-            self.with_bounded_scans(|view| view.read_neighbours(family, &encoded, enough_bytes)).unwrap_or_default()
-        } else {
-            ValuesRead::default()
-        };
+        let mut found = self.try_cursor(family, &encoded, MIN_CURSOR_KEYS, enough_bytes);
 
         // Look up the keys that the cursor did not reach.
         while found.values.len() < keys.len() && found.bytes < enough_bytes {
@@ -72,10 +64,25 @@ impl View {
         found.values
     }
 
+    /// Reads the first of `keys` if they are ascending and adjacent, and there are at least `min_keys`.
+    pub(super) fn try_cursor(
+        &self,
+        family: Family,
+        keys: &[impl AsRef<[u8]> + Ord],
+        min_keys: usize,
+        enough_bytes: usize,
+    ) -> ValuesRead {
+        if keys.len() < min_keys || !keys.is_sorted() {
+            return ValuesRead::default();
+        }
+        // A bounded scan gives up at a long run of tombstones. Its results are then discarded.
+        self.with_bounded_scans(|view| view.read_neighbours(family, keys, enough_bytes)).unwrap_or_default()
+    }
+
     /// Reads ascending `keys` with a cursor while they stay close together.
-    fn read_neighbours(&self, family: Family, keys: &[Cow<'_, [u8]>], enough_bytes: usize) -> ValuesRead {
-        let after_last = [&keys[keys.len() - 1][..], &[0]].concat();
-        let mut cursor = self.scan(family, &keys[0], Some(&after_last));
+    fn read_neighbours(&self, family: Family, keys: &[impl AsRef<[u8]>], enough_bytes: usize) -> ValuesRead {
+        let after_last = [keys[keys.len() - 1].as_ref(), &[0]].concat();
+        let mut cursor = self.scan(family, keys[0].as_ref(), Some(&after_last));
         let mut found = ValuesRead { values: Vec::with_capacity(keys.len()), ..ValuesRead::default() };
         for key in keys.iter().map(AsRef::as_ref) {
             let mut steps = 0;

@@ -31,6 +31,8 @@ use crate::sync::lock;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// Keys that are reserved and read together.
 const CHUNK_KEYS: usize = 128;
+/// The keys of a bulk update are adjacent, but those of single puts are not. For this many, a vain try costs little.
+const MIN_CURSOR_KEYS: usize = 100;
 
 enum Entry {
     Reserved {
@@ -156,20 +158,18 @@ impl Engine {
         let prefetched = &self.caches.prefetched;
         for keys in keys.chunks(CHUNK_KEYS) {
             let reserved_at = prefetched.reserve(keys);
-            let view = self.backend.view();
+            let view = self.view();
 
-            let mut records = Vec::with_capacity(keys.len());
-            let mut bytes = 0;
-            for key in keys {
-                let record = view.get(Family::Cur, key);
-                bytes += record.as_ref().map_or(0, Bytes::len);
-                records.push(record);
-                // One chunk of large records must not fill the table. The writer reads the remaining keys itself.
-                if bytes >= prefetched.max_bytes / 4 {
+            // One chunk of large records must not fill the table. The writer reads the remaining keys itself.
+            let enough_bytes = prefetched.max_bytes / 4;
+            let mut found = view.try_cursor(Family::Cur, keys, MIN_CURSOR_KEYS, enough_bytes);
+            for key in &keys[found.values.len()..] {
+                if found.bytes >= enough_bytes {
                     break;
                 }
+                found.push(view.raw.get(Family::Cur, key));
             }
-            prefetched.fill(keys, records, reserved_at);
+            prefetched.fill(keys, found.values, reserved_at);
         }
     }
 }

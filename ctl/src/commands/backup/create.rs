@@ -98,12 +98,12 @@ pub(super) async fn create(
         uploaded = upload_stream(&mut stream, &mut upload, &mut progress) => uploaded,
         () = stop.requested() => Err(interrupted()),
     };
-    progress.end();
     if let Err(failure) = uploaded {
         upload.abort().await;
         return Err(failure);
     }
 
+    let _progress = Progress::begin("completing the backup");
     let grace = async {
         stop.requested().await;
         tokio::time::sleep(STOP_GRACE).await;

@@ -64,12 +64,10 @@ pub(super) async fn fetch(location: &Location, manifest: &Manifest, file: &Path)
     let mut part = AtomicFile::begin(file)?;
     let mut progress = Progress::new();
     let total = manifest.archive.bytes;
-    let downloaded = read(location, manifest, |bytes, remaining| {
+    read(location, manifest, |bytes, remaining| {
         progress.show(total - remaining, remaining);
         part.file.write_all(bytes).map_err(to_failure)
     })
-    .await;
-    progress.end();
-    downloaded?;
+    .await?;
     part.finish()
 }

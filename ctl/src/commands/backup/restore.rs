@@ -239,14 +239,12 @@ async fn download_increments(location: &Location, backup: &Manifest, destination
 
     let mut progress = Progress::new();
     let mut done = 0;
-    let outcome = read_increments(location, backup, increments, |bytes| {
+    read_increments(location, backup, increments, |bytes| {
         done += 1;
         progress.report(|| format!("{done} of {} increments", increments.len()));
         file.write_all(bytes).map_err(cannot_write)
     })
-    .await;
-    progress.end();
-    outcome
+    .await
 }
 
 /// Restores a backup and its increments under `within`, reads the result and returns a summary.
@@ -256,6 +254,7 @@ pub(super) async fn test_restore(location: &Location, backup: &Manifest, within:
     let mut options = scratch.options();
     let restore_dir = prepare(&mut options, location, Input::Backup(backup, Some(Until::End))).await?;
 
+    let _progress = Progress::begin("testing the restore");
     // A backup schedule may be storing increments on this runtime, so the restore must not block it.
     let done = tokio::task::spawn_blocking(move || -> Result<_, Box<dyn std::error::Error + Send + Sync>> {
         let origin = options.run_in(restore_dir, &mut |_, _, _| {})?.origin;

@@ -18,13 +18,11 @@ use crate::{
 async fn verify_backup(location: &Location, manifest: &Manifest) -> Result<Counts, Failure> {
     let mut progress = Progress::new();
     let total = manifest.archive.bytes;
-    let done = read(location, manifest, |_, remaining| {
+    read(location, manifest, |_, remaining| {
         progress.show(total - remaining, remaining);
         Ok(())
     })
-    .await;
-    progress.end();
-    done
+    .await
 }
 
 pub(super) async fn verify(
@@ -85,7 +83,14 @@ pub(super) async fn verify_one(
     // Include the first increment that reaches `until`.
     let needed = increments.partition_point(|increment| increment.last < until) + 1;
     let increments = &increments[..needed.min(increments.len())];
-    read_increments(location, manifest, increments, |_| Ok::<_, Failure>(())).await?;
+    let mut progress = Progress::new();
+    let mut done = 0;
+    read_increments(location, manifest, increments, |_| {
+        done += 1;
+        progress.report(|| format!("{done} of {} increments", increments.len()));
+        Ok::<_, Failure>(())
+    })
+    .await?;
     if let Some(end) = increments.last() {
         text += &format!("; so are its increments up to revision {}, index {}", end.revision, end.last);
     }

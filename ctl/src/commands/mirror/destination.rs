@@ -309,7 +309,7 @@ impl Destination {
                 }
                 Err(Error::Unknown(reason)) if attempts < MAX_ATTEMPTS => {
                     attempts += 1;
-                    eprintln!("Warning: retrying a write with an unknown outcome: {reason}");
+                    warn(format_args!("retrying a write with an unknown outcome: {reason}"));
                 }
                 done => return done,
             }

@@ -30,6 +30,7 @@ pub(super) struct Deletions {
     first_needed: Bytes,
     keys: BTreeSet<Bytes>,
     bytes: usize,
+    has_found_any: bool,
 }
 
 impl Deletions {
@@ -45,11 +46,17 @@ impl Deletions {
             first_needed: Bytes::new(),
             keys: BTreeSet::new(),
             bytes: 0,
+            has_found_any: false,
         })
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
         self.keys.contains(key)
+    }
+
+    /// Includes the keys that are forgotten or were never needed.
+    pub(super) fn has_found_any(&self) -> bool {
+        self.has_found_any
     }
 
     pub(super) fn forget_before(&mut self, key: &Bytes) {
@@ -100,6 +107,7 @@ impl Deletions {
         for event in changes.events {
             // The comparison of revisions covers a key that existed at the beginning.
             let is_new = event.prev_kv.is_none_or(|deleted| deleted.create_revision > self.began);
+            self.has_found_any |= is_new;
             let key = event.kv.unwrap_or_default().key;
             if is_new && key >= self.first_needed && self.keys.insert(Bytes::copy_from_slice(&key)) {
                 self.bytes += key.len() + ENTRY_BYTES;

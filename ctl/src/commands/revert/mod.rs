@@ -17,35 +17,43 @@ mod backups;
 mod commands;
 mod deletions;
 mod origin;
+mod permissions;
 mod plan;
 mod recipes;
 mod report;
 mod state;
 mod writer;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use conclave_client::Keys;
 use conclave_wire::etcdserverpb::{RangeRequest, ResponseHeader, kv_client::KvClient};
+use tokio::{sync::Mutex, time::timeout};
 
 pub(super) use self::commands::Commands;
 use self::{
+    permissions::PermissionCheck,
     plan::{Decision, Plan, Reason},
     recipes::Recipes,
     report::Report,
     state::State,
-    writer::{PermissionCheck, Writer},
+    writer::Writer,
 };
 use super::{Invocation, Span, bytes, history::replay, pages::allow_long_reads, rpc, session::Stop};
 use crate::{
     cli::{Globals, Revert},
     client::{Client, Fault, Repeat},
     failure::{Failure, code},
-    print::quote,
+    print::{Progress, quote},
     server_error::{Kind, ServerError},
 };
 
 /// Follows each hint that replaces the user's revision, because `--yes` would then destroy more than they asked for.
 const PREVIEW_FIRST: &str = "That also undoes the later writes, so run it without --yes first, and check the preview.";
+
+/// How long a signal waits for the outcome of writes that are already sent.
+const LAST_WRITES_WAIT: Duration = Duration::from_secs(2);
 
 /// The keys to revert.
 #[derive(Clone)]
@@ -105,6 +113,8 @@ struct Job {
     commands: Commands,
     /// The revision at which the revert began, in this run or in the one that it resumes.
     began: i64,
+    /// Held from the sending of writes until the report has them.
+    writing: Mutex<()>,
 }
 
 /// The size of a plan.
@@ -112,6 +122,7 @@ struct Job {
 struct Totals {
     steps: u64,
     operations: usize,
+    creates_keys: bool,
     left: u64,
     first_recipe_key: Option<Bytes>,
 }
@@ -127,7 +138,7 @@ pub(super) async fn run(globals: &Globals, mut args: Revert) -> Result<(), Failu
     let invocation = Invocation::new(globals)?;
     let mut report = Report::new(&invocation, &args, commands.clone())?;
 
-    let mut job = Job { args, scope, client: invocation.client(), commands, began: 0 };
+    let mut job = Job { args, scope, client: invocation.client(), commands, began: 0, writing: Mutex::new(()) };
     match job.begin(globals).await {
         Ok(current) => report.begin(job.began, current)?,
         Err(failure) => return Err(job.with_advice(failure).await),
@@ -135,9 +146,13 @@ pub(super) async fn run(globals: &Globals, mut args: Revert) -> Result<(), Failu
 
     // A signal drops the work, which removes its temporary directory.
     let mut stop = Stop::new()?;
+    let stopped = async {
+        let signal = stop.next_request().await;
+        (signal, timeout(LAST_WRITES_WAIT, job.writing.lock()).await)
+    };
     let outcome = tokio::select! {
         outcome = job.revert(&mut report) => outcome,
-        signal = stop.next_request() => Err(Failure::signalled(signal.as_raw())),
+        (signal, _) = stopped => Err(Failure::signalled(signal.as_raw())),
     };
     let printed = report.end(outcome.is_ok());
     match outcome {
@@ -192,22 +207,27 @@ impl Job {
             return Err(recipes::refusal(self.scope.name()));
         }
 
-        let mut totals = self.try_plan(states, &mut recipes, &PermissionCheck::NONE).await?;
+        let mut totals = self.try_plan(states, &mut recipes, PermissionCheck::default()).await?;
         let permissions = PermissionCheck::new(self).await?;
         // The first reading may have taken a recipe's keys for ordinary ones, before it reached the key that tells.
         if !recipes.is_empty() || permissions.is_needed() {
-            totals = self.try_plan(states, &mut recipes, &permissions).await?;
+            totals = self.try_plan(states, &mut recipes, permissions).await?;
         }
         self.check_effect(&totals)?;
         report.expect(totals.steps);
 
-        let mut writer = Writer::connect(self, totals.operations).await?;
+        let mut writer = Writer::connect(self, &totals).await?;
         let mut plan = Plan::new(self, states, &mut recipes).await?;
-        while let Some(decision) = plan.next().await? {
-            match decision {
-                Decision::Revert(step) => writer.add(*step, report).await?,
-                Decision::Leave(key, reason) => report.leave(&key, reason)?,
-            }
+        let mut decisions = plan.next_wave().await?;
+        while !decisions.is_empty() {
+            // The next keys are read while the members write. A preview may wait for a pager, and that read would time out.
+            decisions = if self.args.yes {
+                let (written, next) = tokio::join!(writer.carry_out(decisions, report), plan.next_wave());
+                written.and(next)?
+            } else {
+                writer.carry_out(decisions, report).await?;
+                plan.next_wave().await?
+            };
         }
         writer.finish(report).await
     }
@@ -217,16 +237,19 @@ impl Job {
         &self,
         states: [&State; 2],
         recipes: &mut Recipes,
-        permissions: &PermissionCheck,
+        mut permissions: PermissionCheck,
     ) -> Result<Totals, Failure> {
         let mut totals = Totals::default();
+        let mut progress = Progress::begin("comparing the keys");
         let mut plan = Plan::new(self, states, recipes).await?;
         while let Some(decision) = plan.next().await? {
             match decision {
                 Decision::Revert(step) => {
-                    permissions.check(step.change.key()).await?;
+                    permissions.add(step.change.key()).await?;
                     totals.steps += 1;
+                    progress.report(|| format!("found {} keys to revert", totals.steps));
                     totals.operations += step.operation_count();
+                    totals.creates_keys |= step.creates();
                 }
                 Decision::Leave(key, Reason::Recipe) if totals.first_recipe_key.is_none() => {
                     totals.first_recipe_key = Some(key);
@@ -234,6 +257,7 @@ impl Job {
                 Decision::Leave(..) => totals.left += 1,
             }
         }
+        permissions.check_added().await?;
         Ok(totals)
     }
 

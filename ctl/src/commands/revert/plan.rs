@@ -18,6 +18,7 @@ use super::{
     Job, Scope,
     recipes::Recipes,
     state::{Listing, State},
+    writer::WAVE_SIZE,
 };
 use crate::{
     client::{Client, Fault, Repeat},
@@ -65,6 +66,10 @@ impl Step {
     pub(super) fn operations(&self) -> impl Iterator<Item = RequestOp> {
         let value = self.change.new.as_ref().map(|kv| kv.value.clone());
         [write(self.change.key().clone(), value)].into_iter().chain(self.flags.clone())
+    }
+
+    pub(super) fn creates(&self) -> bool {
+        self.change.old.is_none()
     }
 
     pub(super) fn operation_count(&self) -> usize {
@@ -159,8 +164,8 @@ impl Side {
         if !kv.key.starts_with(Table::Values.prefix()) {
             return Ok(ConsulFields::default());
         }
-        let meta: Meta = self.metas.find(kv).await?.unwrap_or_default();
-        let is_held = meta.flags == SEMAPHORE_FLAGS || self.holders.find::<String>(kv).await?.is_some();
+        let meta: Meta = Box::pin(self.metas.find(kv)).await?.unwrap_or_default();
+        let is_held = meta.flags == SEMAPHORE_FLAGS || Box::pin(self.holders.find::<String>(kv)).await?.is_some();
         Ok(ConsulFields { meta, is_held })
     }
 }
@@ -195,6 +200,23 @@ impl<'a> Plan<'a> {
         Ok(None)
     }
 
+    /// Returns about as many decisions as the writer sends at once, or none at the end.
+    pub(super) async fn next_wave(&mut self) -> Result<Vec<Decision>, Failure> {
+        let mut decisions = Vec::new();
+        let mut bytes = 0;
+        while decisions.len() < WAVE_SIZE.operations
+            && bytes < WAVE_SIZE.bytes
+            && let Some(decision) = self.next().await?
+        {
+            bytes += match &decision {
+                Decision::Revert(step) => step.bytes(),
+                Decision::Leave(key, _) => key.len(),
+            };
+            decisions.push(decision);
+        }
+        Ok(decisions)
+    }
+
     /// Returns `None` if the key needs no change.
     async fn decide(&mut self, change: Change) -> Result<Option<Decision>, Failure> {
         change.old.iter().chain(&change.new).try_for_each(|kv| self.recipes.examine(kv))?;
@@ -227,7 +249,7 @@ impl<'a> Plan<'a> {
             None
         };
         if let Some(reason) = reason {
-            return Ok(Some(Decision::Leave(key, reason)));
+            return Ok(Some(Decision::Leave(Bytes::copy_from_slice(&key), reason)));
         }
 
         // The lock index counts acquisitions, and clients fence with it, so it must not fall.
@@ -246,7 +268,7 @@ impl<'a> Plan<'a> {
 
     async fn is_root(&mut self) -> Result<bool, Failure> {
         if self.is_root.is_none() {
-            self.is_root = Some(may_list_roles(self.job.client.clone()).await?);
+            self.is_root = Some(Box::pin(may_list_roles(self.job.client.clone())).await?);
         }
         Ok(self.is_root == Some(true))
     }

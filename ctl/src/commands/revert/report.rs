@@ -2,10 +2,7 @@
 //!
 //! The output of a preview is only that of `diff`, so its other messages go to the standard error.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
@@ -19,10 +16,9 @@ use crate::{
     cli::Revert,
     commands::{Invocation, diff::Style},
     failure::{Failure, code},
-    print::{display, emit},
+    print::{Progress, display, emit},
 };
 
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const INEXACT_UNDO: &str = "Other clients may have written while it ran. Undoing it would also undo their writes to any key \
                             in its range.\nTo undo it, check what this command shows, and then add --yes:";
 
@@ -66,7 +62,7 @@ pub(super) struct Report {
     counts: Counts,
     /// The revision before the first write, and that of the last one.
     written: Option<(i64, i64)>,
-    last_progress: Option<Instant>,
+    progress: Progress,
 }
 
 impl Report {
@@ -82,12 +78,13 @@ impl Report {
             expected_steps: 0,
             counts: Counts::default(),
             written: None,
-            last_progress: None,
+            progress: Progress::new(),
         })
     }
 
     fn print(&self, text: &str, json: &Value) -> Result<(), Failure> {
         if self.is_preview {
+            self.progress.end();
             eprintln!("{text}");
             return Ok(());
         }
@@ -129,25 +126,19 @@ impl Report {
 
     pub(super) fn preview(&mut self, batch: &[Step]) -> Result<(), Failure> {
         self.count(batch);
-        batch.iter().try_for_each(|step| self.style.print(&step.change))
+        self.style.print(batch.iter().map(|step| &step.change))
     }
 
     pub(super) fn committed(&mut self, batch: &[Step], revision: i64) {
         self.count(batch);
         self.counts.transactions += 1;
         self.written = Some((self.written.map_or(revision - 1, |(before, _)| before), revision));
-
-        let Counts { restored, changed, deleted, already_reverted, left, .. } = &self.counts;
-        let done = restored + changed + deleted + already_reverted + left.get(&Reason::ChangedSince).unwrap_or(&0);
-        if done < self.expected_steps && self.last_progress.is_none_or(|last| last.elapsed() >= PROGRESS_INTERVAL) {
-            eprintln!("{done} of {} keys", self.expected_steps);
-            self.last_progress = Some(Instant::now());
-        }
     }
 
     /// Counts a key that has its target value at `revision`.
     pub(super) fn found_reverted(&mut self, revision: i64, may_have_written: bool) {
         self.counts.already_reverted += 1;
+        self.show_progress();
         if may_have_written {
             self.written = Some((self.unwritten_until, revision));
         }
@@ -167,6 +158,13 @@ impl Report {
                 _ => self.counts.changed += 1,
             }
         }
+        self.show_progress();
+    }
+
+    fn show_progress(&mut self) {
+        let Counts { restored, changed, deleted, already_reverted, left, .. } = &self.counts;
+        let done = restored + changed + deleted + already_reverted + left.get(&Reason::ChangedSince).unwrap_or(&0);
+        self.progress.report(|| format!("{done} of {} keys", self.expected_steps));
     }
 
     /// Fails if a complete `--undo` only left keys. Also says how to include the keys that changed again.
@@ -194,6 +192,7 @@ impl Report {
     }
 
     pub(super) fn end(&self, is_complete: bool) -> Result<(), Failure> {
+        self.progress.end();
         let Counts { restored, changed, deleted, already_reverted, left, transactions } = &self.counts;
         if !is_complete && (self.is_preview || self.written.is_none()) {
             return Ok(());

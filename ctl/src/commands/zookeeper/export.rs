@@ -21,7 +21,7 @@ use crate::{
     client::{Deadline, Repeat, status_text},
     commands::{Invocation, rpc, snapshot::AtomicFile},
     failure::{Failure, code},
-    print::{Format, emit, warn},
+    print::{Format, Progress, emit, warn},
     zookeeper::{files::VERSION_DIR, snapshot},
 };
 
@@ -84,9 +84,13 @@ async fn download(invocation: &Invocation) -> Result<(Summary, Vec<Record>), Fai
         }
     };
     let mut validator = StreamValidator::new();
+    let mut progress = Progress::new();
+    let mut bytes_read = 0;
     let mut parts = rpc!(client, by Deadline::NEVER, Repeat::Yes, AdminClient.archive, SnapshotRequest {})?;
     while let Some(part) = parts.message().await.map_err(|status| failed(status_text(&status)).caused_by(&status))? {
         validator.push(&part.blob, &mut keep_znodes).map_err(failed)?;
+        bytes_read += part.blob.len() as u64;
+        progress.show(bytes_read, part.remaining_bytes);
     }
     validator.finish(&mut keep_znodes).map_err(failed)?;
     engine.write(batch);

@@ -92,6 +92,7 @@ fn is_protected(node: &Record) -> bool {
 }
 
 fn read_source(source: &Path, args: &ZookeeperImport) -> Result<SourceTree, Failure> {
+    let _progress = Progress::begin("reading the source");
     // SOURCE is a list of HOST:PORT if it has a colon and is not an existing path.
     let servers = source.to_str().filter(|text| text.contains(':') && !source.exists());
     let tree = if let Some(servers) = servers {
@@ -223,7 +224,6 @@ impl Upload {
     async fn upload(&mut self, batches: Vec<ZnodeImportBatch>, total: u64, is_staged: bool) -> Result<(), Failure> {
         let mut progress = Progress::new();
         let sent = self.send_batches(batches, total, &mut progress).await;
-        progress.end();
         sent.map_err(|failure| {
             let state = if is_staged { "The old tree is unchanged" } else { "ZooKeeper clients cannot connect" };
             failure.hint(format!(

@@ -51,6 +51,40 @@ async fn a_lock_passes_on_after_release_or_after_the_lock_delay() -> Result<()> 
 }
 
 #[tokio::test]
+async fn a_session_that_locks_a_key_while_it_is_destroyed_leaves_no_lock() -> Result<()> {
+    let member = Member::start().await?;
+    let consul = &member.consul;
+    for (round, ttl) in ["", "1h"].into_iter().cycle().take(40).enumerate() {
+        let session = consul.create_session(&json!({ "TTL": ttl, "LockDelay": "0s" }).to_string())?;
+        let mut locking = consul.send("PUT", &format!("kv/{round}?acquire={session}"), "")?;
+        consul.destroy(&session)?;
+        locking.receive()?;
+    }
+
+    assert_eq!(consul.json("GET", "session/list", "")?, json!([]));
+    // A lock that outlived its session would still be listed.
+    assert!(consul.put("unlocked", "")?);
+    let listing = consul.call("GET", "kv/?recurse", "")?.ok()?.body;
+    assert!(!listing.contains("Session"), "{listing}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_listing_equals_the_reads_of_its_keys() -> Result<()> {
+    let member = Member::start().await?;
+    let consul = &member.consul;
+    assert!(consul.put("flags/a?flags=7", "1")? && consul.put("flags/b", "2")?);
+    assert!(consul.put("locks/a", "1")? && consul.acquire("locks/b", &consul.create_session("")?)?);
+    assert!(consul.put("plain/a", "1")? && consul.put("plain/b", &"large".repeat(40_000))?);
+
+    for tree in ["flags", "locks", "plain"] {
+        let expected = json!([consul.entry(&format!("{tree}/a"))?, consul.entry(&format!("{tree}/b"))?]);
+        assert_eq!(consul.json("GET", &format!("kv/{tree}/?recurse"), "")?, expected);
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_session_ends_with_its_check_or_its_node() -> Result<()> {
     let member = Member::start().await?;
     let consul = &member.consul;

@@ -188,3 +188,33 @@ async fn no_promise_on_another_stream_can_overtake_the_report_of_a_lost_lock() -
     assert_eq!(sender.promises_for(&[holder.name]).await?, [600_000]);
     Ok(())
 }
+
+#[tokio::test]
+async fn other_streams_cannot_keep_a_session_whose_client_does_not_read_of_its_lost_lock() -> Result<()> {
+    let (server, client) = start(&[]).await?;
+    let channel = Channel::from_shared(server.url())?.initial_stream_window_size(256).connect().await?;
+    let mut sender = Stream::open(&channel).await?;
+    let open = Open { stream: 1, ttl_ms: 2_000, ..Default::default() };
+    let mut holder = Stream::open_with(&channel, None, open).await?;
+    let acquire = Request::Acquire(AcquireLock { id: 1, name: "jobs".into(), ..Default::default() });
+    holder.requests.send(LockSessionRequest { request: Some(acquire), others: Vec::new() })?;
+    let held = holder.wait_for_event(lock_event::State::Held).await?;
+
+    // The unread responses fill the stream's window.
+    for number in 1..=50 {
+        holder
+            .requests
+            .send(LockSessionRequest { request: Some(Request::Beat(Beat { number })), others: Vec::new() })?;
+    }
+    sender.promises_for(&[holder.name]).await?;
+    client.delete(&Keys::one(held.key)).await?;
+
+    in_time("the end of the session", async {
+        while client.lease_time_to_live(holder.name.session).await?.is_some() {
+            sender.promises_for(&[holder.name]).await?;
+            delay(Duration::from_millis(100), "the heartbeat interval").await;
+        }
+        Ok(())
+    })
+    .await?
+}

@@ -1,11 +1,13 @@
-//! `conclavectl revert`.
+//! `conclavectl revert`, and `diff`, which prints its previews.
 
+mod diff;
 mod limits;
 mod origins;
 mod safety;
 mod scale;
 mod sources;
 mod undo;
+mod waves;
 
 use std::{collections::BTreeMap, path::PathBuf, process::Command};
 
@@ -116,6 +118,24 @@ impl Site {
             self.client.txn(TxnRequest { success: chunk.iter().map(put).collect(), ..Default::default() }).await?;
         }
         self.revision().await
+    }
+
+    /// Gives existing keys another value.
+    async fn overwrite(&self, prefix: &str, numbers: impl Iterator<Item = usize>, value: &str) -> Result<i64> {
+        let puts: Vec<_> =
+            numbers.map(|number| Put::new(format!("{prefix}{number:06}"), value.to_owned()).into()).collect();
+        for chunk in puts.chunks(100) {
+            self.client.txn(TxnRequest { success: chunk.to_vec(), ..Default::default() }).await?;
+        }
+        self.revision().await
+    }
+
+    /// Returns how many calls of a gRPC method the first member has answered.
+    fn calls(&self, method: &str) -> Result<u64> {
+        let (_, page) = self.cluster.http_get(0, "/metrics")?;
+        let label = format!("\"{method}\"");
+        let series = page.lines().filter(|line| line.starts_with("grpc_server_handled_total") && line.contains(&label));
+        series.map(|line| Ok(line.rsplit(' ').next().context("no number")?.parse::<u64>()?)).sum()
     }
 
     async fn delete(&self, prefix: &str) -> Result<()> {

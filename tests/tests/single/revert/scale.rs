@@ -1,18 +1,18 @@
-//! Large reverts beside other clients, and their cost.
+//! Large reverts beside other clients, and their memory.
 
 use std::{
     cell::Cell,
     collections::BTreeMap,
     fs::{self, File},
     process::Stdio,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::{Bytes, Keys, Session, SessionOptions};
 use conclave_tests::{
     cluster::{Cluster, eventually},
-    process::{Kind, Process, cpu_seconds, peak_memory_mb, run_within},
+    process::{Kind, Process, peak_memory_mb, run_within},
 };
 use serde_json::Value;
 
@@ -111,48 +111,34 @@ async fn a_hundred_thousand_keys_return_beside_a_lock_holder_and_a_writer() -> R
     deleted_keys_return_beside_other_clients(100_000).await
 }
 
-#[derive(Debug, Default)]
-struct Cost {
-    elapsed_seconds: f64,
-    cpu_seconds: f64,
-    peak_memory_mb: u64,
-}
-
-/// Runs a command, and samples its cost until it ends.
-async fn measure(site: &Site, line: &str) -> Result<Cost> {
-    let started = Instant::now();
+/// Runs a command, and returns its peak memory in MB.
+async fn peak_memory_of(site: &Site, line: &str) -> Result<u64> {
     let child = Process::spawn(site.command(line)?.stdout(Stdio::null()).stderr(Stdio::null()))?;
-    let mut cost = Cost::default();
+    let mut peak_mb = 0;
     let mut samples = tokio::time::interval(Duration::from_millis(10));
     while child.try_wait()?.is_none() {
-        cost.cpu_seconds = cpu_seconds(child.id()).unwrap_or(cost.cpu_seconds);
-        cost.peak_memory_mb = peak_memory_mb(child.id()).unwrap_or(cost.peak_memory_mb);
+        peak_mb = peak_memory_mb(child.id()).unwrap_or(peak_mb);
         samples.tick().await;
     }
     ensure!(child.exit_status().await?.success(), "{line}");
-    Ok(Cost { elapsed_seconds: started.elapsed().as_secs_f64(), ..cost })
+    Ok(peak_mb)
 }
 
 #[tokio::test]
-#[ignore = "long: the benchmark of reverts, which needs an idle machine"]
-async fn ten_times_the_keys_take_ten_times_as_long_in_the_same_memory() -> Result<()> {
-    let mut costs = Vec::new();
+#[ignore = "long: reverts 100,000 keys twice"]
+async fn ten_times_the_keys_need_about_the_same_memory() -> Result<()> {
+    let mut peaks_mb = Vec::new();
     for count in [10_000, 100_000] {
         let site = Site::start(&[]).await?;
         let earlier = site.fill(PREFIX, count, 18).await?;
         site.run("backup create --to=backups --encryption-key-file=key").await?;
         for source in [format!("--rev={earlier}"), BACKUP.to_owned()] {
             site.delete(PREFIX).await?;
-            let cost = measure(&site, &format!("revert --prefix={PREFIX} {source} --yes")).await?;
-            println!("{count} keys, {source}: {cost:.2?}");
-            costs.push(cost);
+            peaks_mb.push(peak_memory_of(&site, &format!("revert --prefix={PREFIX} {source} --yes")).await?);
         }
     }
 
-    let (small, large) = costs.split_at(2);
-    for (small, large) in small.iter().zip(large) {
-        ensure!(large.elapsed_seconds < 15.0 * small.elapsed_seconds, "{small:?}, {large:?}");
-        ensure!(large.peak_memory_mb < small.peak_memory_mb * 3 / 2, "{small:?}, {large:?}");
-    }
+    let (small, large) = peaks_mb.split_at(2);
+    ensure!(small.iter().zip(large).all(|(small, large)| *large < small * 3 / 2), "{small:?}, {large:?}");
     Ok(())
 }

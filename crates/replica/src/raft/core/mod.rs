@@ -355,8 +355,12 @@ impl<Io: LogIo> Core<Io> {
     }
 
     /// Handles a peer's report of its last index. If this leader expected more, the peer's disk lost the rest.
+    ///
+    /// The peer has just connected. Raft resumes sending to it only after its response to a heartbeat, so a leader
+    /// sends one now.
     pub(crate) fn peer_offers(&mut self, member: MemberId, last: LogIndex) {
         self.entry_is_missing(member, last.next(), last);
+        self.raw.ping();
     }
 
     /// Makes Raft probe a recovered peer at `last`, the end of its new log, instead of at an index that would need a

@@ -126,6 +126,9 @@ pub struct Effects {
     pub more: bool,
     /// Run the next step by this time, even without input.
     pub next_step_ms: Option<u64>,
+    /// A step should follow as soon as apply advances: for a leader's next batch, the end of the replay, or deferred
+    /// appends.
+    pub awaits_apply: bool,
 }
 
 impl Effects {

@@ -73,6 +73,12 @@ impl<Io: LogIo> Driver<Io> {
             || !self.deferred_appends.is_empty()
     }
 
+    /// Returns whether reads or lease queries wait for a round that only the next step starts.
+    #[must_use]
+    pub fn holds_back_reads(&self) -> bool {
+        self.reads.need_round()
+    }
+
     /// Returns the last entry that is both committed and on this member's disk.
     #[must_use]
     pub fn last_applicable(&self) -> LogIndex {

@@ -3,16 +3,12 @@
 //!
 //! The parent module shows the layout. The headers of a page, an element and a bucket all have `HEADER_BYTES`.
 
-use std::{
-    collections::BTreeMap,
-    io::{Read, Seek, SeekFrom},
-    ops::RangeInclusive,
-};
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::{Buf, Bytes};
 
 use super::{BRANCH, HEADER_BYTES, LEAF, META_BYTES, VERSION, fnv1a, is_bolt};
-use crate::etcd_file::InvalidFile;
+use crate::etcd_file::{InvalidFile, ReadAt};
 
 /// A branch has two children at least, and no file has 2^40 pages.
 const MAX_DEPTH: usize = 40;
@@ -39,14 +35,30 @@ const INLINE_ROOT: u64 = 0;
 
 /// Receives a key and its value.
 type Visitor<'e> = dyn FnMut(Bytes, Bytes) -> Result<(), InvalidFile> + 'e;
+/// Also receives their place.
+type PlaceVisitor<'e> = dyn FnMut(Bytes, Bytes, Place) -> Result<(), InvalidFile> + 'e;
+
+/// Where the file has a key, followed by its value. It is packed because a load holds one for each key.
+#[derive(Clone, Copy)]
+#[repr(Rust, packed(4))]
+pub(in crate::etcd_file) struct Place {
+    offset: u64,
+    pub(in crate::etcd_file) bytes: u32,
+}
 
 pub(in crate::etcd_file) struct Reader<R> {
     pub(in crate::etcd_file) source: R,
     meta: Meta,
     /// Each bucket's header, and its inline leaf if any, by name.
-    buckets: BTreeMap<Bytes, Bytes>,
-    /// The pages that this walk may still read. Without a limit, trees that share pages could make it endless.
+    buckets: BTreeMap<Bytes, Node>,
+}
+
+/// The state of one walk over a tree.
+struct Walk<'w, 'e> {
+    /// The pages that it may still read. Without a limit, trees that share pages could make it endless.
     pages_left: u64,
+    previous_key: Option<Vec<u8>>,
+    visit: &'w mut PlaceVisitor<'e>,
 }
 
 struct Meta {
@@ -60,19 +72,24 @@ struct Meta {
 /// A page with its overflow pages. Keys and values beyond `buffered` are read one at a time.
 struct Node {
     buffered: Bytes,
-    /// The node's position in the file. Unused for an inline leaf, which is buffered whole.
+    /// The node's position in the file.
     offset: u64,
     length: u64,
+}
+
+impl Node {
+    fn inline(buffered: Bytes, offset: u64) -> Self {
+        Self { length: buffered.len() as u64, buffered, offset }
+    }
 }
 
 fn damaged(description: impl Into<String>) -> InvalidFile {
     InvalidFile::Damaged(description.into())
 }
 
-fn bytes_at(source: &mut (impl Read + Seek), at: u64, length: u64) -> Result<Bytes, InvalidFile> {
+fn bytes_at(source: &impl ReadAt, at: u64, length: u64) -> Result<Bytes, InvalidFile> {
     let mut bytes = vec![0; usize::try_from(length).expect("the length is bounded by the node size")];
-    source.seek(SeekFrom::Start(at))?;
-    match source.read_exact(&mut bytes) {
+    match source.read_exact_at(&mut bytes, at) {
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(damaged("unexpected end of file")),
         Err(error) => Err(error.into()),
         Ok(()) => Ok(bytes.into()),
@@ -80,7 +97,7 @@ fn bytes_at(source: &mut (impl Read + Seek), at: u64, length: u64) -> Result<Byt
 }
 
 impl Meta {
-    fn read(source: &mut (impl Read + Seek), at: u64) -> Result<Self, InvalidFile> {
+    fn read(source: &impl ReadAt, at: u64) -> Result<Self, InvalidFile> {
         let page = bytes_at(source, at, (HEADER_BYTES + META_BYTES + CHECKSUM_BYTES) as u64)?;
         if at == 0 && !is_bolt(&page) {
             return Err(InvalidFile::Foreign);
@@ -104,22 +121,23 @@ impl Meta {
     }
 }
 
-impl<R: Read + Seek> Reader<R> {
-    pub(in crate::etcd_file) fn open(mut source: R) -> Result<Self, InvalidFile> {
+impl<R: ReadAt> Reader<R> {
+    pub(in crate::etcd_file) fn open(source: R) -> Result<Self, InvalidFile> {
         // Transactions write the two meta pages in turn.
-        let first = Meta::read(&mut source, 0)?;
-        let second = Meta::read(&mut source, first.page_bytes)?;
+        let first = Meta::read(&source, 0)?;
+        let second = Meta::read(&source, first.page_bytes)?;
         let meta = if second.transaction > first.transaction { second } else { first };
-        if meta.pages > source.seek(SeekFrom::End(0))? / meta.page_bytes {
+        if meta.pages > source.length()? / meta.page_bytes {
             return Err(damaged("unexpected end of file"));
         }
 
         // The records of the root tree are the buckets.
-        let root = meta.root.clone();
+        let root = Node::inline(meta.root.clone(), 0);
         let mut buckets = BTreeMap::new();
-        let mut reader = Self { source, meta, buckets: BTreeMap::new(), pages_left: 0 };
-        reader.walk_tree(root, &mut |name, bucket| {
-            buckets.insert(name, bucket);
+        let reader = Self { source, meta, buckets: BTreeMap::new() };
+        reader.walk_tree(&root, &mut |name, bucket, place| {
+            let offset = place.offset + name.len() as u64;
+            buckets.insert(name, Node::inline(bucket, offset));
             if buckets.len() > MAX_BUCKETS { Err(InvalidFile::Foreign) } else { Ok(()) }
         })?;
         Ok(Self { buckets, ..reader })
@@ -136,61 +154,66 @@ impl<R: Read + Seek> Reader<R> {
     }
 
     /// Visits a bucket's records in key order. A missing bucket counts as empty.
-    pub(in crate::etcd_file) fn walk(&mut self, name: &[u8], visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
-        self.buckets.get(name).cloned().map_or(Ok(()), |bucket| self.walk_tree(bucket, visit))
+    pub(in crate::etcd_file) fn walk(&self, name: &[u8], visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
+        self.walk_with_places(name, &mut |key, value, _| visit(key, value))
+    }
+
+    pub(in crate::etcd_file) fn walk_with_places(
+        &self,
+        name: &[u8],
+        visit: &mut PlaceVisitor<'_>,
+    ) -> Result<(), InvalidFile> {
+        self.buckets.get(name).map_or(Ok(()), |bucket| self.walk_tree(bucket, visit))
+    }
+
+    /// Reads a key and its value again.
+    pub(in crate::etcd_file) fn read_place(&self, place: Place) -> Result<Bytes, InvalidFile> {
+        bytes_at(&self.source, place.offset, place.bytes.into())
     }
 
     /// Visits the records of a bucket. Fails if their keys do not ascend.
-    fn walk_tree(&mut self, bucket: Bytes, visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
-        self.pages_left = self.meta.pages;
-        let root_page = bucket.get(..HEADER_BYTES).ok_or_else(|| damaged("a bucket is truncated"))?.get_u64_le();
-        let root = match root_page {
-            INLINE_ROOT => {
-                Node { buffered: bucket.slice(HEADER_BYTES..), offset: 0, length: (bucket.len() - HEADER_BYTES) as u64 }
-            }
-            number => self.read_node(number)?,
+    fn walk_tree(&self, bucket: &Node, visit: &mut PlaceVisitor<'_>) -> Result<(), InvalidFile> {
+        let mut walk = Walk { pages_left: self.meta.pages, previous_key: None, visit };
+        let mut header = bucket.buffered.get(..HEADER_BYTES).ok_or_else(|| damaged("a bucket is truncated"))?;
+        let root = match header.get_u64_le() {
+            INLINE_ROOT => Node::inline(bucket.buffered.slice(HEADER_BYTES..), bucket.offset + HEADER_BYTES as u64),
+            number => self.read_node(number, &mut walk.pages_left)?,
         };
-
-        let mut previous_key = None;
-        self.walk_node(&root, 0, &mut |key, value| match previous_key.replace(key.clone()) {
-            Some(previous_key) if previous_key >= key => Err(damaged("keys are out of order")),
-            _ => visit(key, value),
-        })
+        self.walk_node(&root, 0, &mut walk)
     }
 
     /// Reads a page with its overflow pages.
-    fn read_node(&mut self, number: u64) -> Result<Node, InvalidFile> {
+    fn read_node(&self, number: u64, pages_left: &mut u64) -> Result<Node, InvalidFile> {
         let misplaced = || damaged(format!("page {number} is at an invalid position"));
         let Meta { page_bytes, pages, .. } = self.meta;
         let remaining = pages.checked_sub(number).ok_or_else(misplaced)?;
-        let page = bytes_at(&mut self.source, number * page_bytes, page_bytes)?;
+        let page = bytes_at(&self.source, number * page_bytes, page_bytes)?;
 
         let stored_number = (&page[..]).get_u64_le();
         let overflow_pages = (&page[OVERFLOW_PAGES_OFFSET..]).get_u32_le();
         let page_count = u64::from(overflow_pages) + 1;
-        if stored_number != number || page_count > remaining.min(self.pages_left) {
+        if stored_number != number || page_count > remaining.min(*pages_left) {
             return Err(misplaced());
         }
-        self.pages_left -= page_count;
+        *pages_left -= page_count;
 
         let offset = number * page_bytes;
         let length = page_count * page_bytes;
-        let buffered =
-            if page_count == 1 { page } else { bytes_at(&mut self.source, offset, length.min(BUFFERED_BYTES))? };
+        let buffered = if page_count == 1 { page } else { bytes_at(&self.source, offset, length.min(BUFFERED_BYTES))? };
         Ok(Node { buffered, offset, length })
     }
 
     /// Returns `length` bytes at offset `at` of a node, after checking that they lie within it.
-    fn read_part(&mut self, node: &Node, at: usize, length: usize) -> Result<Bytes, InvalidFile> {
+    fn read_part(&self, node: &Node, at: usize, length: usize) -> Result<Bytes, InvalidFile> {
         match at.checked_add(length).filter(|end| *end as u64 <= node.length) {
             None => Err(damaged("an element lies outside its page")),
             Some(end) if end <= node.buffered.len() => Ok(node.buffered.slice(at..end)),
             Some(_) if length > MAX_ELEMENT_BYTES => Err(InvalidFile::Newer(format!("a record of {length} bytes"))),
-            Some(_) => bytes_at(&mut self.source, node.offset + at as u64, length as u64),
+            Some(_) => bytes_at(&self.source, node.offset + at as u64, length as u64),
         }
     }
 
-    fn walk_node(&mut self, node: &Node, depth: usize, visit: &mut Visitor<'_>) -> Result<(), InvalidFile> {
+    fn walk_node(&self, node: &Node, depth: usize, walk: &mut Walk<'_, '_>) -> Result<(), InvalidFile> {
         let mut head = self.read_part(node, KIND_AND_COUNT_OFFSET, 2 * size_of::<u16>())?;
         let kind = head.get_u16_le();
         let count = usize::from(head.get_u16_le());
@@ -200,20 +223,26 @@ impl<R: Read + Seek> Reader<R> {
         }
 
         // The element headers follow the page's header.
-        for at in (1..=count).map(|position| position * HEADER_BYTES) {
-            let mut element = self.read_part(node, at, HEADER_BYTES)?;
+        let elements = self.read_part(node, HEADER_BYTES, count * HEADER_BYTES)?;
+        for (at, mut element) in (HEADER_BYTES..).step_by(HEADER_BYTES).zip(elements.chunks_exact(HEADER_BYTES)) {
             if kind == BRANCH {
-                let child = self.read_node((&element[CHILD_PAGE_OFFSET..]).get_u64_le())?;
-                self.walk_node(&child, depth + 1, visit)?;
-            } else {
-                let [_flags, key_offset, key_len, value_len] = [(); 4].map(|()| element.get_u32_le() as usize);
-                // The offset counts from the element's header, and the value follows the key.
-                let key_start = at + key_offset;
-                visit(
-                    self.read_part(node, key_start, key_len)?,
-                    self.read_part(node, key_start + key_len, value_len)?,
-                )?;
+                let child = self.read_node((&element[CHILD_PAGE_OFFSET..]).get_u64_le(), &mut walk.pages_left)?;
+                self.walk_node(&child, depth + 1, walk)?;
+                continue;
             }
+
+            let [_flags, key_offset, key_len, value_len] = [(); 4].map(|()| element.get_u32_le() as usize);
+            // The offset counts from the element's header, and the value follows the key.
+            let key_start = at + key_offset;
+            let key = self.read_part(node, key_start, key_len)?;
+            let value = self.read_part(node, key_start + key_len, value_len)?;
+            if walk.previous_key.as_deref().is_some_and(|previous_key| *previous_key >= key[..]) {
+                return Err(damaged("keys are out of order"));
+            }
+            key[..].clone_into(walk.previous_key.get_or_insert_default());
+
+            let bytes = u32::try_from(key_len + value_len).expect("`read_part` limits both lengths");
+            (walk.visit)(key, value, Place { offset: node.offset + key_start as u64, bytes })?;
         }
         Ok(())
     }

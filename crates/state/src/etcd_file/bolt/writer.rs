@@ -11,7 +11,6 @@
 use std::{
     collections::BTreeMap,
     io::{self, Write},
-    ops::Range,
 };
 
 use bytes::BufMut;
@@ -40,6 +39,11 @@ impl Size {
         self.max_key_len = self.max_key_len.max(key_len);
     }
 
+    pub(in crate::etcd_file) fn merge(&mut self, other: Self) {
+        self.bytes += other.bytes;
+        self.max_key_len = self.max_key_len.max(other.max_key_len);
+    }
+
     /// Bytes of a file with these buckets.
     pub(in crate::etcd_file) fn of_file(buckets: &[Self]) -> u64 {
         let pages = |size: &Self| {
@@ -57,17 +61,58 @@ impl Size {
 /// A node's first key and its page.
 type Child = (Vec<u8>, u64);
 
-struct Element<'a> {
-    key: &'a [u8],
-    content: Content<'a>,
+/// A node that is being filled.
+#[derive(Default)]
+struct Node {
+    elements: Vec<Element>,
+    /// The keys and values of all elements.
+    data: Vec<u8>,
 }
 
-enum Content<'a> {
-    Value(&'a [u8]),
+struct Element {
+    /// The key's place in [`Node::data`].
+    key_start: usize,
+    key_len: usize,
+    content: Content,
+}
+
+enum Content {
+    Value {
+        flags: u32,
+        len: usize,
+    },
     /// The page of a child node.
     Child(u64),
-    /// The page of a bucket's top node.
-    Bucket(u64),
+}
+
+impl Node {
+    fn add(&mut self, key: &[u8], content: Content) {
+        self.elements.push(Element { key_start: self.data.len(), key_len: key.len(), content });
+        self.data.extend_from_slice(key);
+    }
+
+    fn add_value(&mut self, flags: u32, key: &[u8], value: &[u8]) {
+        self.add(key, Content::Value { flags, len: value.len() });
+        self.data.extend_from_slice(value);
+    }
+
+    /// Encodes the headers of all elements, which precede `data` in the file.
+    fn element_headers(&self) -> Vec<u8> {
+        let to_u32 = |number: usize| u32::try_from(number).expect("a node is far smaller than 4 GiB");
+        let all_bytes = self.elements.len() * HEADER_BYTES;
+        let mut headers = Vec::with_capacity(all_bytes);
+        for Element { key_start, key_len, content } in &self.elements {
+            // A key's offset is relative to its own element's header.
+            let key_offset = to_u32(all_bytes - headers.len() + key_start);
+            let words = match *content {
+                Content::Value { flags, len } => [flags, key_offset, to_u32(*key_len), to_u32(len)],
+                // The 64-bit page number takes two words, the low one first.
+                Content::Child(page) => [key_offset, to_u32(*key_len), page as u32, (page >> 32) as u32],
+            };
+            words.iter().for_each(|word| headers.extend_from_slice(&word.to_le_bytes()));
+        }
+        headers
+    }
 }
 
 pub(in crate::etcd_file) struct Writer<W> {
@@ -75,9 +120,8 @@ pub(in crate::etcd_file) struct Writer<W> {
     next_page: u64,
     /// The file's last page, which lists the buckets.
     root_page: u64,
-    /// The current bucket's open leaf: the ranges of each key and value in `leaf_data`.
-    leaf: Vec<[Range<usize>; 2]>,
-    leaf_data: Vec<u8>,
+    /// The current bucket's open leaf.
+    leaf: Node,
     /// For each level of the tree, the nodes that are written but have no parent yet. Index 0 lists leaves.
     parentless: Vec<Vec<Child>>,
     /// The page of each closed bucket's top node.
@@ -92,8 +136,7 @@ impl<W: Write> Writer<W> {
             out,
             next_page: 0,
             root_page: root,
-            leaf: Vec::new(),
-            leaf_data: Vec::new(),
+            leaf: Node::default(),
             parentless: Vec::new(),
             buckets: BTreeMap::new(),
         };
@@ -109,21 +152,18 @@ impl<W: Write> Writer<W> {
                 .into_iter()
                 .for_each(|number| meta.put_u64_le(number));
             meta.put_u64_le(fnv1a(&meta));
-            writer.write_page(META, 0, &meta)?;
+            writer.write_page(META, 0, [&meta, &[]])?;
         }
         Ok(writer)
     }
 
     /// Adds a record. Keys must ascend within a bucket.
     pub(in crate::etcd_file) fn add(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        if self.leaf.len() * HEADER_BYTES + self.leaf_data.len() >= LEAF_BYTES {
+        if self.leaf.elements.len() * HEADER_BYTES + self.leaf.data.len() >= LEAF_BYTES {
             self.close_leaf()?;
         }
-        self.leaf.push([key, value].map(|bytes| {
-            let start = self.leaf_data.len();
-            self.leaf_data.extend_from_slice(bytes);
-            start..self.leaf_data.len()
-        }));
+        let flags = 0;
+        self.leaf.add_value(flags, key, value);
         Ok(())
     }
 
@@ -150,44 +190,46 @@ impl<W: Write> Writer<W> {
     pub(in crate::etcd_file) fn finish(mut self) -> io::Result<W> {
         while self.next_page < self.root_page {
             // A spare page has no kind and no elements.
-            self.write_page(0, 0, &[])?;
+            self.write_page(0, 0, [&[], &[]])?;
         }
 
-        let bucket = |(name, root): (&&'static [u8], &u64)| Element { key: name, content: Content::Bucket(*root) };
-        self.write_node(LEAF, &self.buckets.iter().map(bucket).collect::<Vec<_>>())?;
+        let mut root = Node::default();
+        for (name, top_page) in &self.buckets {
+            // The value is the bucket's header: its top page, and a sequence counter of 0.
+            root.add_value(BUCKET, name, [*top_page, 0].map(u64::to_le_bytes).as_flattened());
+        }
+        self.write_node(LEAF, &root)?;
         assert_eq!(self.next_page, self.root_page + 1, "the content fits the pages that were announced");
         Ok(self.out)
     }
 
     fn close_leaf(&mut self) -> io::Result<()> {
-        let mut data = std::mem::take(&mut self.leaf_data);
-        let elements: Vec<_> = self
-            .leaf
-            .drain(..)
-            .map(|[key, value]| Element { key: &data[key], content: Content::Value(&data[value]) })
-            .collect();
-        self.write_child(0, LEAF, &elements)?;
-        data.clear();
-        self.leaf_data = data;
+        let mut leaf = std::mem::take(&mut self.leaf);
+        self.write_child(0, LEAF, &leaf)?;
+        // The next leaf reuses the buffers.
+        leaf.elements.clear();
+        leaf.data.clear();
+        self.leaf = leaf;
         Ok(())
     }
 
     fn write_branch(&mut self, level: usize, children: &[Child]) -> io::Result<()> {
-        let elements: Vec<_> =
-            children.iter().map(|(key, page)| Element { key, content: Content::Child(*page) }).collect();
-        self.write_child(level, BRANCH, &elements)
+        let mut branch = Node::default();
+        children.iter().for_each(|(key, page)| branch.add(key, Content::Child(*page)));
+        self.write_child(level, BRANCH, &branch)
     }
 
     /// Writes a node of `level`. Once enough nodes of that level lack a parent, also writes a branch above them.
-    fn write_child(&mut self, level: usize, kind: u16, elements: &[Element<'_>]) -> io::Result<()> {
+    fn write_child(&mut self, level: usize, kind: u16, node: &Node) -> io::Result<()> {
         let page = self.next_page;
-        self.write_node(kind, elements)?;
+        self.write_node(kind, node)?;
 
         if level == self.parentless.len() {
             self.parentless.push(Vec::new());
         }
         let siblings = &mut self.parentless[level];
-        siblings.push((elements.first().map_or_else(Vec::new, |first| first.key.to_vec()), page));
+        let first_key_len = node.elements.first().map_or(0, |first| first.key_len);
+        siblings.push((node.data[..first_key_len].to_vec(), page));
         if siblings.len() < 2 * CHILDREN_PER_BRANCH {
             return Ok(());
         }
@@ -197,38 +239,15 @@ impl<W: Write> Writer<W> {
         self.write_branch(level + 1, &full)
     }
 
-    /// Writes the headers of all elements, and then their keys and values.
-    fn write_node(&mut self, kind: u16, elements: &[Element<'_>]) -> io::Result<()> {
-        let to_u32 = |number: usize| u32::try_from(number).expect("a node is far smaller than 4 GiB");
-        let mut body = Vec::with_capacity(LEAF_BYTES + PAGE_BYTES);
-        body.resize(elements.len() * HEADER_BYTES, 0);
-        for (at, Element { key, content }) in (0..).step_by(HEADER_BYTES).zip(elements) {
-            // A key's offset is relative to its own element's header.
-            let key_offset = to_u32(body.len() - at);
-            let key_len = to_u32(key.len());
-            body.extend_from_slice(key);
-            let element_header = match content {
-                // The 64-bit page number takes two words, the low one first.
-                Content::Child(page) => [key_offset, key_len, *page as u32, (page >> 32) as u32],
-                Content::Value(value) => {
-                    body.extend_from_slice(value);
-                    let flags = 0;
-                    [flags, key_offset, key_len, to_u32(value.len())]
-                }
-                Content::Bucket(root) => {
-                    // The value is the bucket's header: its top page, and a sequence counter of 0.
-                    body.extend_from_slice([*root, 0].map(u64::to_le_bytes).as_flattened());
-                    [BUCKET, key_offset, key_len, to_u32(HEADER_BYTES)]
-                }
-            };
-            body[at..at + HEADER_BYTES].copy_from_slice(element_header.map(u32::to_le_bytes).as_flattened());
-        }
-        self.write_page(kind, u16::try_from(elements.len()).expect("leaf size is bounded"), &body)
+    fn write_node(&mut self, kind: u16, node: &Node) -> io::Result<()> {
+        let count = u16::try_from(node.elements.len()).expect("leaf size is bounded");
+        self.write_page(kind, count, [&node.element_headers(), &node.data])
     }
 
-    /// Writes a page header for `count` elements, then `body`, padded to a whole number of pages.
-    fn write_page(&mut self, kind: u16, count: u16, body: &[u8]) -> io::Result<()> {
-        let page_count = (HEADER_BYTES + body.len()).div_ceil(PAGE_BYTES);
+    /// Writes a page header for `count` elements, then the two parts of `body`, padded to a whole number of pages.
+    fn write_page(&mut self, kind: u16, count: u16, body: [&[u8]; 2]) -> io::Result<()> {
+        let bytes = HEADER_BYTES + body[0].len() + body[1].len();
+        let page_count = bytes.div_ceil(PAGE_BYTES);
         let mut header = Vec::with_capacity(HEADER_BYTES);
         header.put_u64_le(self.next_page);
         header.put_u16_le(kind);
@@ -237,7 +256,7 @@ impl<W: Write> Writer<W> {
         header.put_u32_le(u32::try_from(overflow_pages).expect("a node is far smaller than 4 GiB"));
 
         self.next_page += page_count as u64;
-        let padding = &[0; PAGE_BYTES][..page_count * PAGE_BYTES - HEADER_BYTES - body.len()];
-        [&header[..], body, padding].into_iter().try_for_each(|part| self.out.write_all(part))
+        let padding = &[0; PAGE_BYTES][..page_count * PAGE_BYTES - bytes];
+        [&header[..], body[0], body[1], padding].into_iter().try_for_each(|part| self.out.write_all(part))
     }
 }

@@ -207,6 +207,22 @@ fn a_paged_list_at_an_old_revision_looks_up_one_change_per_key() {
 }
 
 #[test]
+fn an_old_list_needs_no_lookups_for_keys_that_changed_in_order() {
+    for value_bytes in [Some(20), None] {
+        let (_, mut store, revision) = filled(10, 1);
+        let query = Query { revision, ..Query::all(all_keys()) };
+        let expected = expected_read(&store.expected, &query);
+        (0..KEYS).step_by(100).for_each(|first| store.write(first..first + 100, value_bytes));
+        assert!(store.read(&query) == expected);
+
+        let mut effort = Effort::new(KEYS as usize * Effort::LOOKUP_UNITS);
+        let mut sink = Visitor(|_: VersionRef<'_>| ControlFlow::Continue(()));
+        let end = RangeRead::new(query).step(&store.engine.view(), store.at, &mut sink, &mut effort);
+        assert_eq!(end, Ok(Progress::Done(expected.1)));
+    }
+}
+
+#[test]
 fn a_read_that_is_pinned_halfway_leaves_no_wrong_count() {
     let (_, store, revision) = filled(10, 1);
     let mut read = RangeRead::new(Query { limit: 500, ..Query::all(all_keys()) });

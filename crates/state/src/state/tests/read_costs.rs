@@ -115,7 +115,7 @@ fn an_etcd_snapshot_reads_each_compacted_key_once() {
     world.run("compact 501");
     let (view, before) = (world.engine.view(), engine.bytes_read());
     let point = crate::state::Point::of_view(&view).expect("entries were applied");
-    let export = crate::etcd_file::Export::measure(view, point, &std::env::temp_dir(), &mut |_| {});
+    let export = crate::etcd_file::Measurement::new(view, point, &std::env::temp_dir()).finish();
     export.write(&mut std::io::sink()).expect("a sink takes everything");
     let per_key = (engine.bytes_read() - before) / 500;
     assert!((200..250).contains(&per_key), "{per_key} bytes per key");

@@ -1,12 +1,12 @@
 //! A batch reads the newest record, however prefetches and writes interleave.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::engine::{Batch, Engine, Key, Read};
+use crate::engine::{Batch, Engine, EngineOptions, Key, MemoryEngine, Read};
 
 #[test]
 fn a_prefetched_record_is_never_outdated() {
@@ -51,4 +51,20 @@ fn a_prefetched_record_is_never_outdated() {
         assert_eq!(Batch::new(engine.view()).get(&Key::Cur(&key)).as_ref(), model.get(&key), "step {step}");
     }
     assert!(hits > 100, "{hits} hits");
+}
+
+#[test]
+fn adjacent_missing_and_scattered_keys_are_all_prefetched() {
+    let key = |number: u16| Bytes::from(number.to_be_bytes().to_vec());
+    let record = |number: u16| (!number.is_multiple_of(7)).then(|| key(number));
+    let engine = Engine::new(Arc::new(MemoryEngine::new(0)), &EngineOptions::default());
+    let mut batch = Batch::new(engine.view());
+    (0..3_000).filter_map(record).for_each(|key| batch.put(&Key::Cur(&key), key.clone()));
+    engine.write(batch);
+
+    let numbers = (0..200).chain((200..3_000).step_by(20));
+    engine.prefetch(&numbers.clone().map(key).collect::<Vec<_>>());
+    for number in numbers {
+        assert_eq!(engine.caches.prefetched.get(&key(number), 1), Some(record(number)), "{number}");
+    }
 }

@@ -20,6 +20,7 @@ use super::{Change, Import, Item, NO_MESH, Outcome};
 use crate::{
     consul::{Api, ApiError, encoded, text},
     failure::Failure,
+    print::Progress,
 };
 
 const CONCURRENT_NODES: usize = 16;
@@ -135,7 +136,9 @@ impl Import<'_> {
         let mut nodes: Vec<Value> = self.source.get("catalog/nodes?consistent").await?;
         nodes.extend(self.cluster.get::<Vec<Value>>("catalog/nodes?consistent").await?);
         let names = Vec::from_iter(nodes.iter().map(|node| text(node, "Node")).collect::<BTreeSet<_>>());
-        for batch in names.chunks(CONCURRENT_NODES) {
+        let mut progress = Progress::new();
+        for (number, batch) in names.chunks(CONCURRENT_NODES).enumerate() {
+            progress.report(|| format!("{} of {} nodes", number * CONCURRENT_NODES, names.len()));
             try_join_all(batch.iter().map(|name| self.copy_node(name))).await?;
         }
         Ok(())
