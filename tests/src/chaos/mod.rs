@@ -16,7 +16,7 @@
 //! 5. The members stop. If an untruncated log remains, the simulator's invariants check all logs, responses and watch
 //!    events ([`self::recorded`]).
 //!
-//! A failed round keeps its data directories and logs.
+//! A failed round keeps its data directories, its logs, and its history as far as that was collected (`transcript`).
 
 pub mod clients;
 pub mod clocks;
@@ -32,6 +32,7 @@ pub mod operator;
 pub mod recorded;
 pub mod report;
 pub mod shaper;
+mod transcript;
 pub mod watchers;
 
 use std::{
@@ -61,6 +62,7 @@ use lease_clients::Lessors;
 use nemesis::Nemesis;
 use network::Network;
 use report::{FaultCounts, Report};
+use transcript::Transcript;
 use watchers::Watchers;
 
 /// Start-up time of a debug build on a busy machine, including log replay.
@@ -137,29 +139,30 @@ async fn play(plan: &Plan, nemesis: &mut Nemesis<'_>) -> Result<Report> {
     let watchers = Watchers::from_revision(base + 1, urls.clone(), plan.seed);
     let compactor = Compactor::start(urls, watchers.slowest());
 
-    wait_for_responses(nemesis, &clients, RESPONSES_BETWEEN_FAULTS, START).await?;
-    nemesis.cluster.disturb().await?;
-    nemesis.hold(4 * ELECTION_TIMEOUT).await?;
-    nemesis.cluster.heal().await?;
-    let mut rng = ChaCha8Rng::seed_from_u64(plan.seed);
-    inject_faults(plan, nemesis, &leaders, &clients, &mut rng).await?;
-
-    let slowest_heal = nemesis.heal(HEALED).await?;
-    if plan.short_logs {
-        force_snapshot(nemesis, &leaders, &clients, &mut rng).await?;
-    }
+    let healed = disturb_and_heal(plan, nemesis, &leaders, &clients).await;
     let zero = clients.zero;
     let mut ops = clients.stop()?;
+    // Each part is saved before anything checks it. Only a failed round keeps its directory.
+    let mut transcript = Transcript::create(&plan.dir, zero)?;
+    transcript.add("clients", &ops)?;
+    let slowest_heal = healed?;
+
     let without_revisions = windows::check(&ops);
     let (puts, mut leases) = tokio::task::spawn_blocking(move || lessors.stop()).await??;
+    transcript.add("puts with leases", &puts)?;
     ops.extend(puts);
     let (compacted, compactions) = tokio::task::spawn_blocking(move || compactor.stop()).await??;
     nemesis.reap()?;
     let cluster = &nemesis.cluster;
     lease_clients::wait_until_expired(cluster).await?;
     let (op, last) = final_checks::last_write(cluster, zero, CLIENTS).await?;
+    transcript.add("last write", &[&op])?;
     ops.push(op);
     let (seen, resumed) = tokio::task::spawn_blocking(move || watchers.stop(last)).await??;
+    for (n, events) in seen.iter().enumerate() {
+        transcript.add(&format!("watcher {n}"), events)?;
+    }
+
     let history = final_checks::verify(cluster, &mut ops, &seen, base, compacted, last).await?;
     // This is reported second, so that a failure shows that the two checkers disagree.
     let windows = without_revisions.map_err(|reason| anyhow::anyhow!("only without revisions: {reason}"))?;
@@ -182,6 +185,27 @@ async fn play(plan: &Plan, nemesis: &mut Nemesis<'_>) -> Result<Report> {
             .context("checking the members' logs")?;
     }
     Ok(Report { rounds: 1, short_rounds: usize::from(plan.short_logs), fault_counts, leases, slowest_heal, history })
+}
+
+/// Runs all of the round's faults, and returns how long the members needed to recover from the last.
+async fn disturb_and_heal(
+    plan: &Plan,
+    nemesis: &mut Nemesis<'_>,
+    leaders: &Leaders,
+    clients: &Clients,
+) -> Result<Duration> {
+    wait_for_responses(nemesis, clients, RESPONSES_BETWEEN_FAULTS, START).await?;
+    nemesis.cluster.disturb().await?;
+    nemesis.hold(4 * ELECTION_TIMEOUT).await?;
+    nemesis.cluster.heal().await?;
+    let mut rng = ChaCha8Rng::seed_from_u64(plan.seed);
+    inject_faults(plan, nemesis, leaders, clients, &mut rng).await?;
+
+    let slowest_heal = nemesis.heal(HEALED).await?;
+    if plan.short_logs {
+        force_snapshot(nemesis, leaders, clients, &mut rng).await?;
+    }
+    Ok(slowest_heal)
 }
 
 /// Forces a snapshot by keeping a follower down, in case none was needed yet (as on a slow machine).
