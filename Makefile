@@ -1,7 +1,7 @@
 # Each target installs the tools that it needs on Debian or Ubuntu, and honours CARGO_TARGET_DIR.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup run cluster build test verify sim situations site mutants mutate sanitize fuzz lint chaos power rot lab bench profile catchup changes leases availability locks queues apiserver scale size sync release format generate soak docs
+.PHONY: help setup run cluster build test verify sim situations site mutants mutate sanitize fuzz lint chaos power rot lab bench jobs profile catchup changes leases availability locks queues apiserver scale size sync release format generate soak docs
 
 help: ## Show this list
 	@awk -F':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -86,6 +86,7 @@ lab: ## Run the operator on a real Kubernetes of three nodes
 
 ##@ Single benchmarks; see docs/benchmarking.md
 
+jobs: ## Time everyday jobs through each interface, beside the peers, worst first
 profile: ## Show where a member spends its CPU time
 availability: ## Measure the time without service after failures
 locks: ## Measure the handover of locks, and a standby's takeover (needs root)
@@ -95,7 +96,7 @@ queues: ## Measure queues and topics
 apiserver: ## Run Kubernetes' API server on Conclave and on etcd
 scale: ## Measure a store with many keys
 size: ## Measure a large store
-profile availability queues apiserver scale size:
+jobs profile availability queues apiserver scale size:
 	@scripts/measure.sh $@
 
 sync: ## Measure the sync of Kubernetes Services

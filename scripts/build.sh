@@ -21,7 +21,7 @@ case ${PROFILE:-release} in
     # Cargo keeps these artifacts apart from those of a plain release build, which optimizes every program at link time.
     [ -n "${RUSTC_WRAPPER:-}" ] || export CARGO_PROFILE_RELEASE_LTO=false RUSTC_WRAPPER=$PWD/scripts/rustc-for-release.sh
     # Always the same packages, and programs only: for any other choice cargo would build the server once more.
-    build_in "$target/release" cargo build --release --locked -p conclave-server -p conclavectl -p conclave-operator "${@/#/--bin=}" >&2
+    build_in "$target/release" cargo build --release --locked -p conclave-server -p conclavectl -p conclave-operator -p conclave-loads "${@/#/--bin=}" >&2
     ;;
   *)
     echo "build: PROFILE is '$PROFILE', but must be dev or release" >&2

@@ -1,13 +1,17 @@
 #!/usr/bin/env bash
 # Builds the programs of a released commit from git history, once, and prints their directory.
-# Usage: released.sh VERSION | first | latest | COMMIT
+# Usage: released.sh [--release] VERSION | first | latest | COMMIT
+# They are development builds, unless --release asks for optimized ones.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+profile=debug
+[ "${1:-}" != --release ] || { profile=release && shift; }
 commit=$(scripts/release-commit.sh "$@")
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
 out=$cache/released-$commit
 programs=(conclave conclavectl conclave-operator)
+[ "$profile" = debug ] || { out+=-$profile && programs=(conclave conclavectl); }
 
 rocksdb_version() { grep -A 1 -x 'name = "librocksdb-sys"' "$1"; }
 
@@ -16,7 +20,7 @@ mkdir -p "$cache"
 exec 9>"$out.lock"
 flock 9
 
-if [ ! -x "$out/conclave-operator" ]; then
+if [ ! -x "$out/${programs[-1]}" ]; then
   if ! git cat-file -e "$commit^{commit}" 2>/dev/null; then
     echo "released: commit $commit is not in this clone; run 'git fetch --unshallow'" >&2
     exit 1
@@ -36,11 +40,15 @@ if [ ! -x "$out/conclave-operator" ]; then
   fi
   (
     cd "$work/source"
-    # Tests with timeouts may run beside this build.
-    CARGO_TARGET_DIR=$work/target CARGO_INCREMENTAL=0 \
-      nice cargo build --quiet --locked -p conclave-server -p conclavectl -p conclave-operator "${programs[@]/#/--bin=}" >&2
+    export CARGO_TARGET_DIR=$work/target CARGO_INCREMENTAL=0
+    if [ "$profile" = release ]; then
+      PROFILE=release scripts/build.sh "${programs[@]}"
+    else
+      # Tests with timeouts may run beside this build.
+      nice cargo build --quiet --locked -p conclave-server -p conclavectl -p conclave-operator "${programs[@]/#/--bin=}"
+    fi >&2
   )
-  cp "${programs[@]/#/$work/target/debug/}" "$work/bin"
+  cp "${programs[@]/#/$work/target/$profile/}" "$work/bin"
   # The last program marks the directory as complete.
   mkdir -p "$out"
   mv "${programs[@]/#/$work/bin/}" "$out"

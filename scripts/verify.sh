@@ -49,7 +49,7 @@ programs_of() {
     cluster | single) once cluster-and-single build "${product[@]}" --test cluster --test single --examples ;;
     compat | faults) once "$1" build "${product[@]}" --test "$1" ;;
     charts) once "$1" build "${product[@]}" --bin conclave-operator --test quick ;;
-    benchmarks) once "$1" build "${product[@]}" --bin bench ;;
+    benchmarks) once "$1" build "${product[@]}" --bin bench --bin conclave-loads ;;
     tools | situation_sample | site_sample) once tools build "${product[@]}" --test tools --bin situations --bin site ;;
   esac
 }
@@ -251,6 +251,8 @@ prove_benchmarks() {
   local arguments failed=0 missed_limits=3
   scripts/setup.sh perf
   use_programs_of benchmarks
+  CONCLAVE_RELEASED_DIR=${CONCLAVE_RELEASED_DIR:-$(scripts/released.sh 0.6.0)}
+  export CONCLAVE_RELEASED_DIR
 
   while read -ra arguments; do
     echo "bench ${arguments[*]}"

@@ -1,8 +1,10 @@
 """Runs the Python clients of the benchmarks, with the jobs and the output of `clients/go/internal/fleet`."""
 
 import argparse
+import itertools
 import json
 import os
+import random
 import sys
 import threading
 import time
@@ -68,9 +70,58 @@ def run_applications(args: argparse.Namespace) -> None:
     answer()
 
 
+def prepare_call(client: conclave.Client, name: str, size: int) -> Callable[[], object]:
+    """Return a call that fails or returns False if its result is wrong."""
+    own = f"python-{os.getpid()}"
+    values = (f"{turn:0200}".encode() for turn in itertools.count())
+
+    def follow() -> bool:
+        with conclave.watch_prefix(client, "bench/") as states:
+            return len(next(states)) == size
+
+    def register() -> None:
+        conclave.Registration(client, DEPLOYED_SERVICE, conclave.Instance("new.test:80"), drain=0).close()
+
+    def put_and_see(watch: conclave.Watch[bytes | None], value: bytes) -> bool:
+        conclave.put(client, own, value)
+        return next(watch) == value
+
+    match name:
+        case "watch":
+            watch = conclave.watch(client, own)
+            next(watch)
+            return lambda: put_and_see(watch, next(values))
+        case "lock" | "elect":
+            lock = conclave.Lock(conclave.Session(client), own, value=own.encode() if name == "elect" else b"")
+            return lambda: lock.acquire().release()
+        case "guarded-put":
+            guard = conclave.Lock(conclave.Session(client), own).acquire()
+            return lambda: guard.put("guarded", next(values))
+    calls: dict[str, Callable[[], object]] = {
+        "get": lambda: conclave.get(client, f"bench/{random.randrange(size):08}") is not None,
+        "put": lambda: conclave.put(client, own, next(values)),
+        "list": lambda: len(conclave.get_prefix(client, "bench/")) == size,
+        "follow": follow,
+        "session": lambda: conclave.Session(client).close(),
+        "register": register,
+        "instances": lambda: len(conclave.instances(client, DEPLOYED_SERVICE)) == size,
+    }
+    return calls[name]
+
+
+def call_on_request(call: Callable[[], object]) -> None:
+    """Make as many calls as each line of input says."""
+    report()
+    for line in sys.stdin:
+        if any(call() is False for _ in range(int(line))):
+            sys.exit("a call had a wrong result")
+        report()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--job", choices=["applications", "instances", "changes", "list"], required=True)
+    parser.add_argument("--job", choices=["applications", "instances", "changes", "list", "calls"], required=True)
+    parser.add_argument("--call", default="get")
     parser.add_argument("--endpoints", required=True)
     parser.add_argument("--size", type=int, default=INSTANCES_PER_SERVICE)
     for file in "--cacert", "--cert", "--key":
@@ -81,6 +132,9 @@ def main() -> None:
         run_applications(args)
         return
     client = conclave.Client(args.endpoints)
+    if args.job == "calls":
+        call_on_request(prepare_call(client, args.call, args.size))
+        return
     if args.job == "list":
         answer(lambda: record_update(len(conclave.instances(client, DEPLOYED_SERVICE))))
         return

@@ -27,12 +27,13 @@ var jobs = map[string]func(){
 	"instances":    followInstances,
 	"changes":      followChanges,
 	"list":         listOnRequest,
+	"calls":        callOnRequest,
 }
 
 var (
-	job         = flag.String("job", "applications", "applications, sessions, write, instances, changes or list")
+	job         = flag.String("job", "applications", "applications, sessions, write, instances, changes, list or calls")
 	usesPackage = flag.Bool("package", false, "use Conclave's package instead of etcd's client alone")
-	size        = flag.Int("size", instancesPerService, "the number of applications (a multiple of 10), sessions, or writes per second")
+	size        = flag.Int("size", instancesPerService, "the number of applications (a multiple of 10), sessions, keys, or writes per second")
 	ttl         = flag.Duration("ttl", 10*time.Second, "the TTL of each session")
 	endpoints   = flag.String("endpoints", "", "the members, with commas between")
 	files       conclave.CredentialFiles

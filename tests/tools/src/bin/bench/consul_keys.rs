@@ -1,8 +1,8 @@
-//! Compares keys and locks with Consul, through its HTTP API: CPU time per operation, and memory for blocked queries.
+//! Compares the memory that Conclave and Consul need for blocked queries of keys.
 
-use std::{process::Command, time::Instant};
+use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use conclave_tests::{
     consul::{Connection, Ports, Reply},
     process::{Kind, Options, Server, script},
@@ -10,21 +10,17 @@ use conclave_tests::{
 
 use super::{
     Plan,
-    discovery::{cpu_us, raise_file_limit, resident_mb},
-    page::{Page, first_line, interleaved},
+    discovery::{raise_file_limit, resident_mb},
+    page::{Page, first_line},
 };
 
-const CLIENTS: u32 = 16;
 const KEYS: u32 = 1000;
 const VALUE_BYTES: usize = 256;
 const BLOCKED_QUERIES: u32 = 10_000;
 
-type Operation = fn(&System) -> Result<f64>;
-
 struct System {
     ports: Ports,
     pid: u32,
-    seconds: u32,
 }
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
@@ -39,27 +35,14 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
     let theirs = Ports::free()?;
     let dir = tempfile::tempdir()?;
     let consul = theirs.start_consul(&program, dir.path())?;
-    let systems = [(ours, conclave.pid()), (theirs, consul.pid())].map(|(ports, pid)| System {
-        ports,
-        pid,
-        seconds: plan.seconds,
-    });
+    let systems = [(ours, conclave.pid()), (theirs, consul.pid())].map(|(ports, pid)| System { ports, pid });
     systems.iter().try_for_each(System::fill)?;
 
-    // Memory comes first, so that it does not depend on how many writes each side completed.
     let queries = BLOCKED_QUERIES / plan.shrink;
     let name = format!("Resident MB with {queries} blocked queries");
     if plan.has(&name) {
         let values = [vec![systems[0].blocked_mb(queries)?], vec![systems[1].blocked_mb(queries)?]];
         page.measurement_with_goal(&name, Some(0.25), values);
-    }
-    let operations: [(&str, Operation); 3] = [
-        ("CPU µs per key write", System::write_us),
-        ("CPU µs per key read", System::read_us),
-        ("CPU µs per lock handover", System::handover_us),
-    ];
-    for (name, measure) in operations.into_iter().filter(|(name, _)| plan.has(name)) {
-        page.measurement_with_goal(name, Some(0.5), interleaved(plan.rounds, |side| measure(&systems[side]))?);
     }
     Ok(page)
 }
@@ -72,59 +55,6 @@ impl System {
     fn fill(&self) -> Result<()> {
         let mut connection = self.connect()?;
         (0..KEYS).try_for_each(|key| write_key(&mut connection, key))
-    }
-
-    /// Repeats an operation for the length of a measurement, and returns the count.
-    fn repeat(&self, mut operation: impl FnMut() -> Result<()>) -> Result<u32> {
-        let started = Instant::now();
-        let mut count = 0;
-        while started.elapsed().as_secs() < u64::from(self.seconds) {
-            operation()?;
-            count += 1;
-        }
-        Ok(count)
-    }
-
-    fn write_us(&self) -> Result<f64> {
-        cpu_us(self.pid, CLIENTS, |_| {
-            let mut connection = self.connect()?;
-            self.repeat(|| write_key(&mut connection, rand::random_range(0..KEYS)))
-        })
-    }
-
-    fn read_us(&self) -> Result<f64> {
-        cpu_us(self.pid, CLIENTS, |_| {
-            let mut connection = self.connect()?;
-            self.repeat(|| {
-                let reply = get(&mut connection, &key_path(rand::random_range(0..KEYS)))?;
-                ensure!(reply.body.len() > VALUE_BYTES, "{reply:?}");
-                Ok(())
-            })
-        })
-    }
-
-    /// Each client passes a lock between two sessions. The waiter blocks on the key, as Consul's Go client does.
-    fn handover_us(&self) -> Result<f64> {
-        cpu_us(self.pid, CLIENTS, |_| {
-            let key = format!("kv/locks/{}", rand::random::<u64>());
-            let mut holder = (self.connect()?, self.create_session()?);
-            let mut waiter = (self.connect()?, self.create_session()?);
-            put(&mut holder.0, &format!("{key}?acquire={}", holder.1), "")?;
-            self.repeat(|| {
-                let index = get(&mut waiter.0, &key)?.index;
-                waiter.0.send("GET", &format!("{key}?index={index}"), "")?;
-                put(&mut holder.0, &format!("{key}?release={}", holder.1), "")?;
-                ensure!(!waiter.0.receive()?.ok()?.body.contains(&holder.1), "the waiter missed the release");
-                put(&mut waiter.0, &format!("{key}?acquire={}", waiter.1), "")?;
-                std::mem::swap(&mut holder, &mut waiter);
-                Ok(())
-            })
-        })
-    }
-
-    fn create_session(&self) -> Result<String> {
-        let session = self.ports.call("PUT", "session/create", r#"{"TTL":"1h"}"#)?.ok()?.json()?;
-        Ok(session["ID"].as_str().context("the session has no ID")?.to_owned())
     }
 
     /// Blocks queries on their own connections, measures, and then checks that each was waiting for its key to change.

@@ -40,6 +40,36 @@ pub(super) fn threads_us(pid: u32, prefix: &str) -> Result<f64> {
     Ok(total)
 }
 
+/// The CPU time of some servers, and of the commands that this program has run.
+pub(super) struct Usage {
+    /// Precise, but without the threads that have ended.
+    threads: f64,
+    /// In steps of 10 ms.
+    processes: f64,
+    commands: f64,
+}
+
+impl Usage {
+    pub(super) fn of(pids: &[u32]) -> Result<Self> {
+        const TICKS_PER_SECOND: f64 = 100.0;
+        let stat = fs::read_to_string("/proc/self/stat")?;
+        // The 14th and 15th fields after the name are the times of the children that have ended.
+        let children = stat.rsplit_once(')').context("no name")?.1.split_whitespace().skip(13).take(2);
+        Ok(Self {
+            threads: pids.iter().map(|pid| threads_us(*pid, "")).sum::<Result<f64>>()? / 1e6,
+            processes: pids.iter().copied().map(seconds_of).sum::<Result<_>>()?,
+            commands: children.map(str::parse::<f64>).sum::<Result<f64, _>>()? / TICKS_PER_SECOND,
+        })
+    }
+
+    pub(super) fn seconds_since(&self, before: &Self) -> f64 {
+        /// User and system time are each rounded down.
+        const ROUNDING: f64 = 0.02;
+        let servers = (self.threads - before.threads).max(self.processes - before.processes - ROUNDING);
+        servers.max(0.0) + self.commands - before.commands
+    }
+}
+
 /// Blocks until a process has used at most a tenth of a core for one `period`.
 pub(super) fn wait_until_idle(pid: u32, period: Duration) -> Result<()> {
     const TIMEOUT: Duration = Duration::from_secs(600);

@@ -1,31 +1,22 @@
-//! Compares service discovery with Consul: CPU time per query, memory, and the delay from a change to its watchers.
+//! Compares service discovery with Consul: memory, and the size of a reply.
 
-use std::{
-    fs,
-    net::{Ipv4Addr, UdpSocket},
-    process::Command,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{fs, net::Ipv4Addr, process::Command, thread, time::Duration};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use conclave_tests::{
-    client::TIMEOUT,
-    consul::{Connection, Ports, address_query},
+    consul::{Connection, Ports},
     process::{Kind, Options, Server, script},
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 
 use super::{
-    cpu, middle,
-    page::{Page, first_line, interleaved},
+    cpu,
+    page::{Page, first_line},
 };
 
 const WRITERS: u32 = 64;
-const READERS: u32 = 16;
 const INSTANCES_PER_NODE: u32 = 10;
-const DNS_ANSWERS: u32 = 8;
 
 const IDLE_PERIOD: Duration = Duration::from_millis(500);
 
@@ -38,21 +29,12 @@ pub(super) struct Size {
     /// Instances of each service.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1000))]
     instances: u32,
-    /// Blocking queries on the service that changes.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
-    watchers: u32,
-    /// Seconds of each query measurement.
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
-    seconds: u64,
-    /// Number of A B B A rounds.
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
-    rounds: u32,
 }
 
 impl Size {
     /// A fifth of the default, which Consul takes minutes to register.
     pub(super) fn published(shrink: u32) -> Self {
-        Self { services: 200 / shrink, instances: 100, watchers: 1000 / shrink, seconds: 1, rounds: 1 }
+        Self { services: 200 / shrink, instances: 100 }
     }
 }
 
@@ -72,10 +54,7 @@ pub(super) fn run(size: Size) -> Result<Page> {
     let program = script("scripts/applications.sh", &["consul"])?;
     let mut page = Page { versions: vec![first_line(Command::new(&program).arg("version"))?], ..Page::default() };
     let (ours, theirs, dir) = (Ports::free()?, Ports::free()?, tempfile::tempdir()?);
-    let conclave = Server::start(
-        Kind::Conclave,
-        &Options { flags: [ours.flags(), vec!["--dns-max-answers=8".to_owned()]].concat(), ..Options::default() },
-    )?;
+    let conclave = Server::start(Kind::Conclave, &Options { flags: ours.flags(), ..Options::default() })?;
     let consul = theirs.start_consul(&program, dir.path())?;
     ours.wait_until_writable()?;
     let systems = [
@@ -84,16 +63,9 @@ pub(super) fn run(size: Size) -> Result<Page> {
     ];
     let once =
         |measure: fn(&System) -> Result<f64>| anyhow::Ok([vec![measure(&systems[0])?], vec![measure(&systems[1])?]]);
-    let repeated = |measure: fn(&System) -> Result<f64>| interleaved(size.rounds, |side| measure(&systems[side]));
-    page.measurement("CPU µs per registration", once(System::fill)?);
+    systems.iter().try_for_each(System::fill)?;
     page.measurement("Resident MB after registration", once(|system| resident_mb(system.pid))?);
-    page.measurement("CPU µs per DNS query", repeated(System::dns_cpu_us)?);
-    page.measurement("CPU µs per health query", repeated(System::health_cpu_us)?);
     page.measurement("KB per health reply", once(System::health_reply_kb)?);
-    page.measurement(
-        &format!("ms from a change to {} watchers, p50", size.watchers),
-        repeated(System::watcher_delay_ms)?,
-    );
     Ok(page)
 }
 
@@ -113,11 +85,11 @@ pub(super) fn in_parallel<I: Send, T: Send, M>(
 
 impl System {
     /// Registers an instance with one passing check. Consul gets the catalog entry that an agent would send it.
-    fn register(&self, connection: &mut Connection, number: u32, version: u64) -> Result<()> {
+    fn register(&self, connection: &mut Connection, number: u32) -> Result<()> {
         let (name, id) = (format!("s{}", number % self.size.services), format!("i{number}"));
         // Consul's own node is 127.0.0.1, and its agent removes other entries from that node.
         let address = |number: u32| Ipv4Addr::from_bits(0x7f00_0002 + number).to_string();
-        let mut service = json!({ "ID": id, "Address": address(number), "Port": 8080, "Tags": ["http"], "Meta": { "version": format!("v{version}") } });
+        let mut service = json!({ "ID": id, "Address": address(number), "Port": 8080, "Tags": ["http"], "Meta": { "version": "v0" } });
         let mut check =
             json!({ "CheckID": format!("service:{id}"), "Name": "alive", "ServiceID": id, "Status": "passing" });
         let (path, body) = if self.is_consul {
@@ -132,46 +104,13 @@ impl System {
         connection.send("PUT", path, &body.to_string())?.receive()?.ok().map(drop)
     }
 
-    fn fill(&self) -> Result<f64> {
-        cpu_us(self.pid, WRITERS, |writer| {
+    fn fill(&self) -> Result<()> {
+        let write = |writer| {
             let mut connection = Connection::open(self.ports.http)?;
             let mut numbers = (writer..self.size.services * self.size.instances).step_by(WRITERS as usize);
-            numbers.try_fold(0, |count, number| self.register(&mut connection, number, 0).map(|()| count + 1))
-        })
-    }
-
-    /// Queries random services for the length of a measurement, and returns the number of queries.
-    fn repeat(&self, mut query: impl FnMut(&str) -> Result<()>) -> Result<u32> {
-        let (started, mut count) = (Instant::now(), 0);
-        while started.elapsed().as_secs() < self.size.seconds {
-            query(&format!("s{}", rand::random_range(0..self.size.services)))?;
-            count += 1;
-        }
-        Ok(count)
-    }
-
-    fn dns_cpu_us(&self) -> Result<f64> {
-        cpu_us(self.pid, READERS, |_| {
-            let (socket, mut response) = (UdpSocket::bind("127.0.0.1:0")?, [0; 512]);
-            socket.connect(self.ports.dns)?;
-            socket.set_read_timeout(Some(TIMEOUT))?;
-            self.repeat(|service| {
-                socket.send(&address_query(service))?;
-                socket.recv(&mut response)?;
-                let answers = u32::from(u16::from_be_bytes([response[6], response[7]]));
-                ensure!(answers == DNS_ANSWERS.min(self.size.instances), "{service} has {answers} answers");
-                Ok(())
-            })
-        })
-    }
-
-    fn health_cpu_us(&self) -> Result<f64> {
-        cpu_us(self.pid, READERS, |_| {
-            let mut connection = Connection::open(self.ports.http)?;
-            self.repeat(|service| {
-                connection.send("GET", &format!("health/service/{service}?passing"), "")?.receive()?.ok().map(drop)
-            })
-        })
+            numbers.try_for_each(|number| self.register(&mut connection, number))
+        };
+        in_parallel(0..WRITERS, write, || ()).map(drop)
     }
 
     fn health_reply_kb(&self) -> Result<f64> {
@@ -179,34 +118,6 @@ impl System {
         ensure!(reply.json()?.as_array().map(Vec::len) == Some(self.size.instances as usize), "instances are missing");
         Ok(reply.body.len() as f64 / 1e3)
     }
-
-    /// Returns the median time from sending one change until a watcher has read its whole reply.
-    fn watcher_delay_ms(&self) -> Result<f64> {
-        let mut writer = Connection::open(self.ports.http)?;
-        let index = writer.send("GET", "health/service/s0?passing", "")?.receive()?.ok()?.index;
-        let watch = |_| {
-            let mut connection = Connection::open(self.ports.http)?;
-            let reply = connection.send("GET", &format!("health/service/s0?passing&index={index}"), "")?.receive()?;
-            Ok((Instant::now(), reply.ok()?, connection))
-        };
-        let (woken, changed) = in_parallel(0..self.size.watchers, watch, || {
-            cpu::wait_until_idle(self.pid, IDLE_PERIOD)?;
-            let changed = Instant::now();
-            self.register(&mut writer, 0, index).map(|()| changed)
-        })?;
-        let (changed, version) = (changed?, format!("\"v{index}\""));
-        ensure!(woken.iter().all(|(_, reply, _)| reply.body.contains(&version)), "a watcher missed the change");
-        let mut delays: Vec<_> = woken.iter().map(|(at, ..)| (*at - changed).as_secs_f64() * 1e3).collect();
-        Ok(middle(&mut delays))
-    }
-}
-
-/// Runs clients that each return their number of requests, and returns the server's CPU time per request.
-pub(super) fn cpu_us(pid: u32, clients: u32, client: impl Fn(u32) -> Result<u32> + Sync) -> Result<f64> {
-    cpu::wait_until_idle(pid, IDLE_PERIOD)?;
-    let before = cpu::seconds_of(pid)?;
-    let requests: u32 = in_parallel(0..clients, client, || ())?.0.iter().sum();
-    Ok((cpu::seconds_of(pid)? - before) * 1e6 / f64::from(requests))
 }
 
 pub(super) fn resident_mb(pid: u32) -> Result<f64> {

@@ -13,6 +13,7 @@ use conclave_tests::{
 use conclave_wire::etcdserverpb as pb;
 
 use super::{
+    cpu,
     one::PUT,
     sample::{Target, measure},
 };
@@ -25,19 +26,28 @@ const LOST: Duration = Duration::from_secs(10);
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Acknowledgements to wait for before and after the kill.
 const STEADY: usize = 200;
-/// Writes per second while a member is down. Fixed, so that both stores miss the same amount and neither is saturated.
-const OUTAGE_WRITE_RATE: f64 = 2_000.0;
 
 /// When each acknowledged probe began and ended.
 type Acks = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
-/// Kills and restarts the leader. Returns the write gap and the catch-up time, in ms.
-pub(super) async fn measure_one(cluster: &mut Cluster, seconds: u32) -> Result<(f64, f64)> {
+/// Kills and restarts the leader. Returns the write gap in ms.
+pub(super) async fn write_gap(cluster: &mut Cluster) -> Result<f64> {
     let leader = cluster.leader().await?;
     let gap = gap(cluster, leader).await?;
-    measure(&Target::all(cluster), PUT, Some(OUTAGE_WRITE_RATE), seconds)?;
-    let rejoined = rejoin(cluster, leader).await?;
-    Ok((gap, rejoined))
+    rejoin(cluster, leader).await.map(|_| gap)
+}
+
+/// Kills the leader, and restarts it after two seconds with so many writes. Returns its time and CPU time in seconds
+/// until it has applied them. The rate is fixed, so that both stores miss the same amount and neither is saturated.
+pub(super) async fn catch_up(cluster: &mut Cluster, writes: u32) -> Result<(f64, f64)> {
+    const OUTAGE_SECONDS: u32 = 2;
+    let leader = cluster.leader().await?;
+    cluster.kill(leader)?;
+    cluster.leader().await?;
+    measure(&Target::all(cluster), PUT, Some((writes / OUTAGE_SECONDS).into()), OUTAGE_SECONDS)?;
+
+    let milliseconds = rejoin(cluster, leader).await?;
+    Ok((milliseconds / 1e3, cpu::threads_us(cluster.server(leader)?.pid(), "")? / 1e6))
 }
 
 async fn gap(cluster: &mut Cluster, leader: usize) -> Result<f64> {

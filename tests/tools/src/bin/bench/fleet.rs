@@ -6,10 +6,7 @@
 use std::time::Instant;
 
 use anyhow::Result;
-use conclave_tests::{
-    cluster::Cluster,
-    process::{ETCD_STAND_IN, Kind},
-};
+use conclave_tests::{cluster::Cluster, process::Kind};
 
 use super::{
     Plan,
@@ -21,9 +18,8 @@ use super::{
     sample::Target,
 };
 
-/// The name and size of each fleet of applications, and whether its CPU time has goals.
+/// The name and size of each fleet of applications, and whether its CPU time has a goal.
 const APPLICATIONS: [(&str, u32, bool); 2] = [("100 applications", 100, false), ("1,000 applications", 1_000, true)];
-const PACKAGE_CPU_GOAL: f64 = 0.8;
 const ETCD_CLIENT_CPU_GOAL: f64 = 0.4;
 const ON_PACKAGE: &[&str] = &["-package"];
 
@@ -41,23 +37,23 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
 
 async fn compare(plan: &Plan) -> Result<Page> {
     let mut page = Page::against_etcd()?;
-    for (name, size, has_goals) in APPLICATIONS.into_iter().filter(|(name, ..)| plan.has(name)) {
-        let rest = async |kind, flags| Fleet::start(plan, kind, size, flags).await?.rest(plan).await;
+    for (name, size, has_goal) in APPLICATIONS.into_iter().filter(|(name, ..)| plan.has(name)) {
+        let rest = async |kind, flags| Fleet::start(kind, size / plan.shrink, flags).await?.rest(plan).await;
         let on_package = rest(Kind::Conclave, ON_PACKAGE).await?;
         let etcd = rest(Kind::Etcd, &[]).await?;
         let on_etcd_client = rest(Kind::Conclave, &[]).await?;
-        // Unlike etcd, another build of Conclave can serve the package.
-        let rival = if ETCD_STAND_IN.get().is_some() { &rest(Kind::Etcd, ON_PACKAGE).await? } else { &etcd };
 
-        let goal = |ratio| has_goals.then_some(ratio);
-        add_costs(&mut page, &format!("{name} on Conclave's package"), goal(PACKAGE_CPU_GOAL), [&on_package, rival]);
-        add_costs(&mut page, &format!("{name} on etcd's client"), goal(ETCD_CLIENT_CPU_GOAL), [&on_etcd_client, &etcd]);
+        // The package's CPU time is one of the everyday jobs.
+        let memory = [&on_package, &etcd].map(|side| vec![side.resident_mb]);
+        page.measurement(&format!("{name} on Conclave's package: memory, MB"), memory);
+        let goal = has_goal.then_some(ETCD_CLIENT_CPU_GOAL);
+        add_costs(&mut page, &format!("{name} on etcd's client"), goal, [&on_etcd_client, &etcd]);
     }
 
     let (name, size) = REGISTRATIONS;
     if plan.has(name) {
         let rest_and_change = async |kind| {
-            let fleet = Fleet::start(plan, kind, size, WITHOUT_LOCKS).await?;
+            let fleet = Fleet::start(kind, size / plan.shrink, WITHOUT_LOCKS).await?;
             let costs = fleet.rest(plan).await?;
             anyhow::Ok((vec![fleet.cpu_us_per_change(CHANGES / plan.shrink, &costs)?], costs))
         };
@@ -67,6 +63,15 @@ async fn compare(plan: &Plan) -> Result<Page> {
         page.measurement(&format!("{name}: CPU per change, µs"), [our_changes, their_changes]);
     }
     Ok(page)
+}
+
+/// Returns the members' CPU time per second, with Conclave's package on Conclave and etcd's client on etcd.
+pub(super) async fn resting_cpu(kind: Kind, size: u32, seconds: u32) -> Result<f64> {
+    let fleet = Fleet::start(kind, size, if kind == Kind::Conclave { ON_PACKAGE } else { &[] }).await?;
+    // The work of the start must not count.
+    wait_one_period(seconds).await;
+    let cpu_ms_per_s = fleet.cpu_ms_per_s(seconds).await?;
+    fleet.applications.counters().map(|_| cpu_ms_per_s / 1e3)
 }
 
 fn add_costs(page: &mut Page, name: &str, cpu_goal: Option<f64>, sides: [&RestingCosts; 2]) {
@@ -86,16 +91,22 @@ struct Fleet {
 }
 
 impl Fleet {
-    async fn start(plan: &Plan, kind: Kind, size: u32, flags: &[&str]) -> Result<Self> {
+    async fn start(kind: Kind, size: u32, flags: &[&str]) -> Result<Self> {
         let cluster = start_with_tls(kind)?;
         let mut command = Language::Go.command("applications", &Target::all(&cluster).endpoints)?;
         command.args(flags).args(certificate_flags(&cluster));
-        command.arg(format!("-size={}", (size / plan.shrink).next_multiple_of(10)));
+        command.arg(format!("-size={}", size.next_multiple_of(10)));
         Ok(Self { applications: LoadProgram::start(&mut command)?, cluster })
     }
 
     fn cpu_us(&self) -> Result<f64> {
         Target::all(&self.cluster).cpu_us()
+    }
+
+    async fn cpu_ms_per_s(&self, seconds: u32) -> Result<f64> {
+        let before_us = self.cpu_us()?;
+        wait_one_period(seconds).await;
+        Ok((self.cpu_us()? - before_us) / 1e3 / f64::from(seconds))
     }
 
     async fn rest(&self, plan: &Plan) -> Result<RestingCosts> {
@@ -105,9 +116,7 @@ impl Fleet {
 
         let mut cpu_ms_per_s = Vec::new();
         for _ in 0..SAMPLES {
-            let before_us = self.cpu_us()?;
-            wait_one_period(seconds).await;
-            cpu_ms_per_s.push((self.cpu_us()? - before_us) / 1e3 / f64::from(seconds));
+            cpu_ms_per_s.push(self.cpu_ms_per_s(seconds).await?);
         }
         let resident_mb = Target::all(&self.cluster).resident_mb()?;
 

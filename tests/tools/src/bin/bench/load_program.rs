@@ -1,4 +1,4 @@
-//! Starts and queries the clients of the benchmarks `fleet`, `sessions` and `deployment`.
+//! Starts and queries the clients of the benchmarks `jobs`, `fleet`, `sessions` and `deployment`.
 //!
 //! The Go, Python and Rust programs take the same options. Each prints its counters once its job has started, and again
 //! for each line of input.
@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use conclave_tests::process::{Process, script};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::background::TIMEOUT;
 
@@ -34,15 +34,17 @@ impl Language {
                 python.env("PYTHONPATH", packages()?.join("python"));
                 python
             }
-            Self::Rust => {
-                let mut this_program = Command::new(std::env::current_exe()?);
-                this_program.arg("rust-client");
-                this_program
-            }
+            Self::Rust => Command::new(rust_program()?),
         };
         command.args([format!("--job={job}"), format!("--endpoints={}", endpoints.join(","))]);
         Ok(command)
     }
+}
+
+/// Returns the program of `tests/loads`: `CONCLAVE_LOADS_BIN`, or the build beside this program.
+pub(super) fn rust_program() -> Result<PathBuf> {
+    let beside = std::env::current_exe()?.with_file_name("conclave-loads");
+    Ok(std::env::var_os("CONCLAVE_LOADS_BIN").map_or(beside, PathBuf::from))
 }
 
 /// Returns the directory of the Go and Python packages, and builds them on first use.
@@ -53,7 +55,7 @@ fn packages() -> Result<&'static Path> {
 }
 
 /// Totals since the program's start. A job leaves out those that it does not have.
-#[derive(Debug, Default, Deserialize, Serialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Counters {
     pub cpu_us: f64,
@@ -101,7 +103,7 @@ impl LoadProgram {
         self.change(0)
     }
 
-    /// Lets Go applications change `count` registrations first.
+    /// Lets the program make `count` calls first, or Go applications change so many registrations.
     pub(super) fn change(&self, count: u32) -> Result<Counters> {
         let mut input = self.process.stdin.as_ref().context("the input is piped")?;
         writeln!(input, "{count}").context("the load has failed")?;

@@ -7,6 +7,7 @@ use conclave_tests::process::Kind;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    jobs::Ranking,
     rank,
     report::{self, Report},
     sample::Sample,
@@ -22,6 +23,8 @@ pub(super) struct Page {
     /// The results that are not pairs.
     #[serde(default)]
     pub(super) report: Report,
+    #[serde(default)]
+    pub(super) jobs: Ranking,
 }
 
 /// One load. Samples with the same index were taken consecutively.

@@ -7,8 +7,8 @@ use clap::{Parser, builder::PossibleValuesParser};
 use conclave_tests::{holder, process::ETCD_STAND_IN};
 
 use super::{
-    PAGES, Plan, agents, apiserver, availability, catch_up, changes, deployment, discovery, fan_out, follow, leases,
-    locks, profile, queues, report, results, rust_client, scale, sessions, size, takeover,
+    PAGES, Plan, agents, apiserver, availability, catch_up, changes, deployment, discovery, fan_out, follow, jobs,
+    leases, locks, profile, queues, report, results, scale, sessions, size, takeover,
 };
 
 /// The pages in which there is no etcd for another build to stand in for.
@@ -47,12 +47,14 @@ enum Command {
     Changes(changes::Plan),
     /// CPU time per change for each way to follow a service, during a rolling deployment
     Deployment(deployment::Plan),
-    /// DNS queries, health queries, memory and the delay to watchers, beside Consul
+    /// The memory of a catalog and the size of a reply, beside Consul
     Discovery(discovery::Size),
     /// The time for an event to reach many watchers behind the gRPC proxy
     FanOut(fan_out::Plan),
     /// The delay from a change to its file with `conclavectl follow`, beside consul-template
     Follow(follow::Plan),
+    /// Everyday jobs through each interface at two sizes, beside the peers, worst first
+    Jobs(jobs::Plan),
     /// The duration of a mass lease expiry, and latency during it
     Leases(leases::Plan),
     /// Lock handoffs, long wait queues and killed holders
@@ -75,9 +77,6 @@ enum Command {
     /// A lock holder, which a benchmark or test kills
     #[command(hide = true)]
     Hold { url: String, lock: String },
-    /// The Rust applications and watchers of other benchmarks
-    #[command(hide = true)]
-    RustClient(rust_client::Options),
     /// A queue worker, which a benchmark kills
     #[command(hide = true)]
     Work { url: String, batch: usize },
@@ -124,8 +123,7 @@ pub(crate) fn run() -> Result<()> {
 
     // Servers are built with this program's profile, unless one is named.
     let is_measurable = !cfg!(debug_assertions) || std::env::var_os("CONCLAVE_BIN").is_some();
-    let is_child =
-        matches!(command, Command::Lead(_) | Command::Hold { .. } | Command::RustClient(_) | Command::Work { .. });
+    let is_child = matches!(command, Command::Lead(_) | Command::Hold { .. } | Command::Work { .. });
     ensure!(is_measurable || is_child, "build with --release: a debug build measures nothing");
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -141,6 +139,7 @@ pub(crate) fn run() -> Result<()> {
         Command::Discovery(size) => discovery::run(size).map(|page| report::print("discovery", &page)),
         Command::FanOut(plan) => runtime.block_on(fan_out::report(plan)),
         Command::Follow(plan) => runtime.block_on(follow::report(plan)),
+        Command::Jobs(plan) => jobs::run(&plan)?.finish(),
         Command::Leases(plan) => runtime.block_on(leases::report(&plan)),
         Command::Locks(plan) => locks::report(&plan),
         Command::Profile(plan) => profile::report(&plan),
@@ -151,7 +150,6 @@ pub(crate) fn run() -> Result<()> {
         Command::Takeover(plan) => runtime.block_on(takeover::report(&plan)),
         Command::Lead(work) => runtime.block_on(work.run()),
         Command::Hold { url, lock } => holder::hold(&url, &lock),
-        Command::RustClient(options) => runtime.block_on(rust_client::run(&options)),
         Command::Work { url, batch } => runtime.block_on(queues::work(&url, batch)),
     }
 }

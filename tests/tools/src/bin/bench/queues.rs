@@ -22,7 +22,6 @@ use serde_json::{Value, json};
 use super::{
     background::wait_one_period,
     cpu::seconds_of,
-    queue_backlog,
     report::{Column, Report},
 };
 
@@ -233,9 +232,6 @@ pub(super) struct Plan {
     /// Only the jobs, on Conclave, in batches of this size.
     #[arg(long)]
     batch: Option<usize>,
-    /// Only the backlog with 4 and 40 workers, beside PostgreSQL.
-    #[arg(long, conflicts_with = "batch")]
-    backlog: bool,
 }
 
 pub(super) async fn report(plan: &Plan) -> Result<()> {
@@ -258,11 +254,6 @@ async fn run(plan: &Plan) -> Result<()> {
         ("cpu_us", "server CPU per job, µs"),
     ];
     let mut report = Report::default();
-    queue_backlog::compare(&mut report, (plan.jobs / 10).clamp(1, 10_000)).await?;
-    if plan.backlog {
-        return report.finish("queues");
-    }
-
     for (kind, count) in [(Kind::Conclave, plan.jobs), (Kind::Etcd, plan.jobs / 10)] {
         let column = report.column(kind.name());
         for (name, count, batch) in [("Batches of 64", count, 64), ("Single jobs", count.min(5_000), 1)] {

@@ -138,7 +138,7 @@ pub(super) fn markdown(page: &Page) -> String {
             .to_vec()
     });
     let figures = table(&["Measure (lower is better)", "Median", "Ratio", "Goal"][..columns], figures);
-    loads_table(&page.rows) + &figures + &page.report.markdown()
+    loads_table(&page.rows) + &figures + &page.report.markdown() + &page.jobs.markdown()
 }
 
 pub(super) fn print(name: &str, page: &Page) {

@@ -11,26 +11,27 @@ use std::{
     time::Instant,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
 use conclave_tests::process::root;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Measure, Page, Plan, Steady, consul_keys, deployed, deployment, discovery, etcd_tool, fleet, flood, history,
-    machine, many, memory, middle, one, queue_backlog,
+    Measure, Page, Plan, Steady, consul_keys, deployed, deployment, discovery, etcd_tool, fleet, flood, history, jobs,
+    machine, many, memory, middle, one,
     report::{self, Report, table},
     sessions::{self, Part},
     stacks,
     summary::{self, Summary},
-    tails, threads, three, zookeeper,
+    tails, threads, three,
 };
 
 const START: &str = "<!-- results: ";
 const END: &str = "<!-- end -->";
 
 /// Each section's name, its comparison, and its loads if it does not show them all.
-const SECTIONS: [(&str, Measure, &[&str]); 20] = [
+const SECTIONS: [(&str, Measure, &[&str]); 19] = [
+    ("jobs", job_page, &[]),
     ("fleet", fleet::run, &["100 applications", "1,000 applications"]),
     ("sessions", |plan| session_page(plan, Part::Cost), &[]),
     ("capacity", |plan| session_page(plan, Part::Capacity), &[]),
@@ -42,13 +43,11 @@ const SECTIONS: [(&str, Measure, &[&str]); 20] = [
     ("memory", |plan| memory::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
     ("tail-latency", |plan| tails::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
     ("stacks", |plan| stacks::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
-    ("queue", |plan| page_of(queue_backlog::published(plan.shrink)), &[]),
     ("history", history::run, &[]),
     ("threads", threads::run, &[]),
     ("one-member", one::run, ONE_MEMBER),
     ("three-members", three::run, THREE_MEMBERS),
     ("flood", |plan| flood::run(&Plan { seconds: 1, ..plan.clone() }), &["writes"]),
-    ("zookeeper", zookeeper::run, ZOOKEEPER),
     ("consul-keys", consul_keys::run, &[]),
     ("discovery", |plan| discovery::run(discovery::Size::published(plan.shrink)), &[]),
     ("many-keys", many::run, &["1 M", "3 M"]),
@@ -65,14 +64,15 @@ const ONE_MEMBER: &[&str] = &[
 ];
 const THREE_MEMBERS: &[&str] =
     &["put 256 B, 1 client, to the leader", "put 256 B, 1,000 clients, to all members", three::IDLE, three::GAP];
-const ZOOKEEPER: &[&str] =
-    &["3 members: setData, 64 clients", "3 members: getData, 64 clients", "3 members: multi of 10, 64 clients"];
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Selection {
     /// Measure only these sections, and keep the stored samples of the others.
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(SECTIONS.map(|(name, ..)| name)))]
     section: Vec<String>,
+    /// With `--section jobs`, measure only the rows that contain this again, on the commit of the others.
+    #[arg(long)]
+    only: Option<String>,
     /// The commit that the server was built from, if it is not the current one.
     #[arg(long)]
     commit: Option<String>,
@@ -90,20 +90,30 @@ struct Run {
     page: Page,
 }
 
-pub(super) fn publish(Selection { section: chosen, commit, trial, steady }: &Selection) -> Result<()> {
+pub(super) fn publish(Selection { section: chosen, only, commit, trial, steady }: &Selection) -> Result<()> {
     let commit = commit.clone().unwrap_or_else(super::commit);
     let output_dir = trial.as_deref().unwrap_or(root());
     let (seconds, shrink) = if trial.is_some() { (1, 50) } else { (2, 1) };
     let steady = if trial.is_some() { Steady { steady_seconds: 1 } } else { *steady };
+    ensure!(only.is_none() || chosen == &["jobs"], "--only needs --section jobs");
 
+    let mut outcome = Ok(());
     let is_chosen = |name: &str| chosen.is_empty() || chosen.iter().any(|one| one == name);
     for (name, measure, names) in SECTIONS.into_iter().filter(|(name, ..)| is_chosen(name)) {
         let started = Instant::now();
         // Otherwise the previous section's files would count as bytes written by this one.
         rustix::fs::sync();
-        let page = measure(&Plan { seconds, rounds: 1, only: None, shrink, steady, names }).context(name)?;
+        let mut page =
+            measure(&Plan { seconds, rounds: 1, only: only.clone(), shrink, steady, names }).context(name)?;
         report::print(&format!("{name}, in {} s", started.elapsed().as_secs()), &page);
         summary::check_names(name, &page)?;
+        if only.is_some() && path_of(output_dir, name).exists() {
+            let earlier = load(output_dir, name)?;
+            ensure!(earlier.commit == commit, "the other rows are of commit {}", earlier.commit);
+            page.jobs = page.jobs.over(earlier.page.jobs);
+        }
+        // The table shows a failed job as such, so the other rows are still worth writing.
+        outcome = outcome.and(page.jobs.check());
 
         let json = serde_json::to_string(&Run { commit: commit.clone(), machine: machine(), page })?;
         let one_sample_per_line = json.replace("},{\"", "},\n{\"");
@@ -111,7 +121,14 @@ pub(super) fn publish(Selection { section: chosen, commit, trial, steady }: &Sel
     }
 
     let files = generate_from(output_dir).context("the samples are stored, but the pages are not updated")?;
-    files.iter().try_for_each(|(path, text)| write(&output_dir.join(path), text))
+    files.iter().try_for_each(|(path, text)| write(&output_dir.join(path), text)).and(outcome)
+}
+
+fn job_page(plan: &Plan) -> Result<Page> {
+    Ok(Page {
+        jobs: jobs::run(&jobs::Plan { only: Vec::from_iter(plan.only.clone()), shrink: plan.shrink })?,
+        ..Page::against_etcd()?
+    })
 }
 
 fn session_page(plan: &Plan, part: Part) -> Result<Page> {

@@ -6,7 +6,7 @@ use std::{slice, time::Instant};
 
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{
-    cluster::{APP, Cluster, eventually},
+    cluster::{Cluster, eventually},
     process::Kind,
 };
 use conclave_wire::etcdserverpb as pb;
@@ -284,12 +284,8 @@ async fn applications(plan: &Plan, language: Language, column: &mut Column) -> R
     let per_process = if matches!(language, Language::Python) { PYTHON_APPLICATIONS_PER_PROCESS } else { size };
     let command = |_| {
         let mut command = language.command("applications", &Target::all(&cluster).endpoints)?;
-        command.arg(format!("--size={per_process}"));
-        match language {
-            Language::Go => command.args(certificate_flags(&cluster)).arg("--package"),
-            Language::Python => command.args(certificate_flags(&cluster)),
-            Language::Rust => command.arg(format!("--cert={}/{APP}.pem", cluster.dir().display())),
-        };
+        command.arg(format!("--size={per_process}")).args(certificate_flags(&cluster));
+        command.args(matches!(language, Language::Go).then_some("--package"));
         Ok(command)
     };
     let commands = (0..size / per_process).map(command).collect::<Result<Vec<_>>>()?;

@@ -23,7 +23,6 @@ const KUBERNETES: &str = "modelled Kubernetes, 5,000 nodes";
 const FLEET: &str = "fleet";
 const DEPLOYED: &str = "deployed";
 const SOURCES: &[Source] = &[
-    ("Fleet on Conclave's package: CPU", FLEET, "1,000 applications on Conclave's package: CPU, ms/s", None),
     ("Fleet on etcd's client: CPU", FLEET, "1,000 applications on etcd's client: CPU, ms/s", None),
     ("Fleet on etcd's client: memory", FLEET, "1,000 applications on etcd's client: memory, MB", None),
     ("Deployed: CPU per put", DEPLOYED, "secured: put 256 B, 64 clients, to all members", Some(CPU)),

@@ -54,11 +54,8 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
     if plan.has(GAP) {
         // After the loads above, the faster server would have more log to replay.
         let mut clusters = [start(Kind::Conclave)?, start(Kind::Etcd)?];
-        let kill = |side: usize| runtime.block_on(failover::measure_one(&mut clusters[side], plan.seconds));
-        let [(gaps, rejoins), (their_gaps, their_rejoins)] =
-            interleaved(2 * plan.rounds, kill)?.map(|side| side.into_iter().unzip());
-        page.measurement(GAP, [gaps, their_gaps]);
-        page.measurement("restart and catch-up of the killed member, ms", [rejoins, their_rejoins]);
+        let kill = |side: usize| runtime.block_on(failover::write_gap(&mut clusters[side]));
+        page.measurement(GAP, interleaved(2 * plan.rounds, kill)?);
     }
     Ok(page)
 }

@@ -1,4 +1,6 @@
 //! Compares the ZooKeeper front end with ZooKeeper 3.9. One generator, built on go-zookeeper, loads both.
+//!
+//! These are the loads that the everyday jobs do not have.
 
 use std::{net::SocketAddr, process::Command, time::Instant};
 
@@ -27,23 +29,15 @@ type Row = (&'static str, &'static str, &'static [Goal]);
 const WRITE: &[Goal] = &[RateAtLeast(1.0), CpuAtMost(0.5)];
 const READ: &[Goal] = &[RateAtLeast(1.2), CpuAtMost(0.5)];
 const LIST: &[Goal] = &[RateAtLeast(0.5)];
-const LEVEL: &[Goal] = &[RateAtLeast(1.0)];
 
 /// Rows for one member and for three.
 const COMMON_ROWS: &[Row] = &[
-    ("setData, 64 clients", "-workload=set -sessions=64 -workers=64 -nodes=1000", WRITE),
     ("setData, 1 client", "-workload=set -nodes=1000", WRITE),
     ("setData, 1 session with 1,000 in flight", "-workload=set -workers=1000 -nodes=1000", WRITE),
-    ("getData, 64 clients", "-workload=get -sessions=64 -workers=64 -nodes=1000", READ),
-    ("multi of 10, 64 clients", "-workload=multi -sessions=64 -workers=64 -nodes=1000", LEVEL),
-    ("sequential create, 64 clients", "-workload=create -sessions=64 -workers=64", LEVEL),
 ];
 const ONE_MEMBER_ROWS: &[Row] = &[
     ("exists, 64 clients", "-workload=exists -sessions=64 -workers=64 -nodes=1000", READ),
-    ("one change to 1,000 watchers", "-workload=watch -sessions=1000", LEVEL),
-    ("lock handoff among 100", "-workload=lock -sessions=100 -workers=100", LEVEL),
     ("getChildren of 10", "-workload=children -sessions=64 -workers=64 -nodes=10", LIST),
-    ("getChildren of 10,000", "-workload=children -sessions=8 -workers=8 -nodes=10000", LIST),
     ("getChildren of 10 after 1M deletes", "-workload=churned -sessions=64 -workers=64 -nodes=10", LIST),
 ];
 const MIXED: &str = "mixed: setData and getData in turn, 1 session";

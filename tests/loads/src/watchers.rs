@@ -1,35 +1,35 @@
-//! The Rust program behind [`LoadProgram`](super::load_program::LoadProgram): applications and watchers on the client
-//! library, and minimal readers of the other protocols.
+//! Applications and watchers on the client library, and minimal readers of the other protocols.
 
 use std::{
     collections::BTreeMap,
+    fs,
     future::pending,
-    io::{Read, Write},
     net::SocketAddr,
-    path::PathBuf,
+    path::Path,
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
     thread,
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail, ensure};
-use bytes::Bytes;
-use conclave_client::{Channel, ChannelOptions, Client, Discovery, Record, Registration, Session, SessionOptions};
-use conclave_tests::{
-    client::{Endpoint, TIMEOUT, connect_tcp},
-    consul,
-    delay::delay,
-    http1,
-    raw_codec::RawCodec,
-};
+use anyhow::{Context, Result, bail};
+use conclave_client::{Bytes, Channel, ChannelOptions, Discovery, Record, Registration, Session, SessionOptions};
 use prost::Message;
 use serde::de::IgnoredAny;
-use serde_json::json;
-use tokio::task::JoinSet;
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    task::JoinSet,
+};
+use tonic_prost::ProstCodec;
 
-use super::{cpu, deployment::SERVICE, load_program::Counters};
+use crate::{
+    Job, Options, SERVICE,
+    consul::{dns_answers, dns_query, index_of},
+    http::{Connection, text},
+};
 
-const INSTANCES_PER_SERVICE: u32 = 10;
+const INSTANCES_PER_SERVICE: usize = 10;
 /// Sessions that began together would also be renewed together, which is cheaper.
 const START_PERIOD: Duration = Duration::from_millis(20_000 / 3);
 const DNS_TTL: Duration = Duration::from_secs(1);
@@ -39,46 +39,8 @@ static INSTANCES: AtomicUsize = AtomicUsize::new(0);
 static UPDATES: AtomicUsize = AtomicUsize::new(0);
 static LOST_LOCKS: AtomicUsize = AtomicUsize::new(0);
 
-#[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Job {
-    Applications,
-    Instances,
-    Changes,
-    Channel,
-    Xds,
-    Consul,
-    Dns,
-    Console,
-}
-
-#[derive(Debug, clap::Args)]
-pub(super) struct Options {
-    #[arg(long)]
-    job: Job,
-    #[arg(long, required = true, value_delimiter = ',')]
-    endpoints: Vec<String>,
-    #[arg(long, default_value_t = INSTANCES_PER_SERVICE, value_parser = clap::value_parser!(u32).range(1..))]
-    size: u32,
-    /// The client's certificate, beside its key. Any member's certificate is accepted.
-    #[arg(long)]
-    cert: Option<PathBuf>,
-}
-
-impl Options {
-    fn address(&self, number: usize) -> Result<SocketAddr> {
-        let endpoint = &self.endpoints[number % self.endpoints.len()];
-        Ok(endpoint.split_once("://").map_or(endpoint.as_str(), |(_, address)| address).parse()?)
-    }
-
-    async fn connect(&self, number: usize) -> Result<Client> {
-        let address = self.address(number)?.to_string();
-        let endpoint = Endpoint { is_tls: self.cert.is_some(), address, login: None, certificate: self.cert.clone() };
-        endpoint.library_client().await
-    }
-}
-
 /// Runs until the input ends.
-pub(super) async fn run(options: &Options) -> Result<()> {
+pub(crate) async fn run(options: &Options) -> Result<()> {
     let address = options.address(0)?;
     let discover = async || anyhow::Ok(Discovery::begin(&options.connect(0).await?, SERVICE).await?);
     if !matches!(options.job, Job::Applications | Job::Channel) {
@@ -97,29 +59,31 @@ pub(super) async fn run(options: &Options) -> Result<()> {
             pending().await
         }
         Job::Xds => follow_xds(address).await,
-        Job::Consul => follow_consul(address),
-        Job::Dns => poll(DNS_TTL, || query_dns(address)).await,
-        Job::Console => poll(CONSOLE_POLL_INTERVAL, || load_console_page(address)).await,
+        Job::Consul => follow_consul(address).await,
+        Job::Dns => poll(DNS_TTL, async || query_dns(address).await).await,
+        Job::Console => poll(CONSOLE_POLL_INTERVAL, async || load_console_page(address).await).await,
+        Job::Calls | Job::JsonCalls | Job::ConsulCalls => bail!("this job watches nothing"),
     }
 }
 
 /// Reports now and for each line of input, on a thread whose CPU time is left out. Ends the process with the input.
 fn answer(instances: impl Fn() -> usize + Send + 'static) {
     let report = move || {
-        let counters = Counters {
-            cpu_us: cpu::process_us()? - cpu::thread_us()?,
-            instances: instances() as f64,
-            updates: UPDATES.load(Relaxed) as f64,
-            lost: LOST_LOCKS.load(Relaxed) as f64,
-            ..Counters::default()
-        };
-        println!("{}", serde_json::to_string(&counters)?);
+        let threads = fs::read_dir("/proc/self/task")?.map(|task| cpu_us(&task?.path()));
+        let cpu_us = threads.sum::<Result<f64>>()? - cpu_us(Path::new("/proc/thread-self"))?;
+        let [updates, lost] = [&UPDATES, &LOST_LOCKS].map(|counter| counter.load(Relaxed));
+        println!("{}", json!({ "cpu_us": cpu_us, "instances": instances(), "updates": updates, "lost": lost }));
         anyhow::Ok(())
     };
     thread::spawn(move || {
         let outcome = report().and_then(|()| std::io::stdin().lines().try_for_each(|_| report()));
         std::process::exit(outcome.inspect_err(|error| eprintln!("{error:#}")).is_err().into())
     });
+}
+
+fn cpu_us(thread: &Path) -> Result<f64> {
+    let counts = fs::read_to_string(thread.join("schedstat"))?;
+    Ok(counts.split(' ').next().unwrap_or_default().parse::<f64>()? / 1e3)
 }
 
 fn record_update(instances: usize) {
@@ -129,10 +93,10 @@ fn record_update(instances: usize) {
 
 async fn run_applications(options: &Options) -> Result<()> {
     let mut applications = JoinSet::new();
-    let mut ticks = tokio::time::interval(START_PERIOD / options.size);
+    let mut ticks = tokio::time::interval(START_PERIOD / u32::try_from(options.size.max(1))?);
     for number in 0..options.size {
         ticks.tick().await;
-        let client = options.connect(number as usize).await?;
+        let client = options.connect(number).await?;
         let service = format!("service-{}", number / INSTANCES_PER_SERVICE);
         let address = format!("app-{number}.test:80");
 
@@ -172,7 +136,7 @@ async fn follow_changes(service: Discovery) -> Result<()> {
     }
 }
 
-#[derive(Message)]
+#[derive(Clone, Message)]
 struct DiscoveryRequest {
     #[prost(string, repeated, tag = "3")]
     resource_names: Vec<String>,
@@ -188,7 +152,7 @@ struct XdsLayer {
 async fn follow_xds(address: SocketAddr) -> Result<()> {
     const PATH: &str = "/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints";
     const LAYERS: usize = 4;
-    let request = Bytes::from(DiscoveryRequest { resource_names: vec![SERVICE.to_owned()] }.encode_to_vec());
+    let request = DiscoveryRequest { resource_names: vec![SERVICE.to_owned()] };
     let (requests, mut queued) = tokio::sync::mpsc::channel(1);
     requests.send(request.clone()).await?;
 
@@ -196,10 +160,11 @@ async fn follow_xds(address: SocketAddr) -> Result<()> {
     let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(usize::MAX);
     grpc.ready().await?;
     let outgoing = tonic::Request::new(futures::stream::poll_fn(move |context| queued.poll_recv(context)));
-    let mut responses = grpc.streaming(outgoing, PATH.parse()?, RawCodec).await?.into_inner();
+    let mut responses =
+        grpc.streaming(outgoing, PATH.parse()?, ProstCodec::<_, XdsLayer>::default()).await?.into_inner();
     while let Some(response) = responses.message().await? {
-        let mut parts = vec![response];
-        for _ in 0..LAYERS {
+        let mut parts = response.contents;
+        for _ in 1..LAYERS {
             let layers = parts.into_iter().map(XdsLayer::decode).collect::<Result<Vec<_>, _>>()?;
             parts = layers.into_iter().flat_map(|layer| layer.contents).collect();
         }
@@ -210,47 +175,42 @@ async fn follow_xds(address: SocketAddr) -> Result<()> {
     bail!("the xDS stream has ended")
 }
 
-fn follow_consul(address: SocketAddr) -> Result<()> {
-    let mut connection = consul::Connection::open(address)?;
+async fn follow_consul(address: SocketAddr) -> Result<()> {
+    let mut connection = Connection::open(address).await?;
     let mut index = 0;
     loop {
-        let path = format!("health/service/{SERVICE}?passing&index={index}");
-        let reply = connection.send("GET", &path, "")?.receive()?.ok()?;
-        record_update(serde_json::from_str::<Vec<IgnoredAny>>(&reply.body)?.len());
-        index = reply.index;
+        let path = format!("/v1/health/service/{SERVICE}?passing&index={index}");
+        let response = connection.send("GET", &path, "").await?;
+        index = index_of(&response)?;
+        record_update(serde_json::from_str::<Vec<IgnoredAny>>(&text(response).await?)?.len());
     }
 }
 
-async fn poll(interval: Duration, count_instances: impl Fn() -> Result<usize>) -> Result<()> {
+async fn poll(interval: Duration, count_instances: impl AsyncFn() -> Result<usize>) -> Result<()> {
+    let mut ticks = tokio::time::interval(interval);
     loop {
-        record_update(count_instances()?);
-        delay(interval, "the client polls").await;
+        ticks.tick().await;
+        record_update(count_instances().await?);
     }
 }
 
 /// Requests the largest answer, which is that of SRV records over TCP.
-fn query_dns(address: SocketAddr) -> Result<usize> {
+async fn query_dns(address: SocketAddr) -> Result<usize> {
     const SRV: u8 = 33;
-    let mut query = consul::address_query(SERVICE);
-    let type_offset = query.len() - 3;
-    query[type_offset] = SRV;
+    let query = dns_query(SERVICE, SRV);
+    let mut stream = TcpStream::connect(address).await?;
+    stream.write_all(&[&u16::try_from(query.len())?.to_be_bytes()[..], &query[..]].concat()).await?;
 
-    let mut stream = connect_tcp(address, TIMEOUT)?;
-    stream.write_all(&[&u16::try_from(query.len())?.to_be_bytes()[..], &query[..]].concat())?;
-    let mut length = [0; 2];
-    stream.read_exact(&mut length)?;
-    let mut response = vec![0; usize::from(u16::from_be_bytes(length))];
-    stream.read_exact(&mut response)?;
-
-    let answers = response.get(6..8).context("the DNS response has no header")?;
-    Ok(u16::from_be_bytes(answers.try_into()?).into())
+    let mut response = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut response).await?;
+    dns_answers(&response)
 }
 
 /// Makes the call of `console/src/pages/services/instances.js`.
-fn load_console_page(address: SocketAddr) -> Result<usize> {
-    let headers = [("Host", "localhost"), ("X-Conclave-Console", "1"), ("Content-Type", "application/json")];
+async fn load_console_page(address: SocketAddr) -> Result<usize> {
+    let mut connection = Connection::open(address).await?;
+    connection.headers.extend([("X-Conclave-Console", "1"), ("Content-Type", "application/json")]);
     let request = json!({ "service": SERVICE, "limit": 50, "serializable": true });
-    let response = http1::post(address, "/ui/api/ListInstances", &headers, &request.to_string())?;
-    ensure!(response.status == 200, "the console's call failed: {}", response.status_line);
-    Ok(response.value()?["instances"].as_array().map_or(0, Vec::len))
+    let page: Value = serde_json::from_str(&connection.call("POST", "/ui/api/ListInstances", request).await?)?;
+    Ok(page["instances"].as_array().map_or(0, Vec::len))
 }

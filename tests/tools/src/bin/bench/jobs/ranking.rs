@@ -1,0 +1,194 @@
+//! The results of the everyday jobs, worst first.
+
+use anyhow::{Result, ensure};
+use serde::{Deserialize, Serialize};
+
+use super::GROWTH;
+use crate::report::{MissedLimits, digits, hundredths, table};
+
+/// Two samples of one job can differ by this much, so less growth does not affect a row's rank.
+const NOTABLE_GROWTH: f64 = 1.5;
+
+/// The cost of doing a job once. A resting load has no time, and the CPU time of one second.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(super) struct Cost {
+    pub seconds: f64,
+    pub cpu_seconds: f64,
+}
+
+type Field = fn(&Cost) -> f64;
+
+const TIME: Field = |cost| cost.seconds;
+const CPU: Field = |cost| cost.cpu_seconds;
+
+/// The highest ratio to the peer at the full size, or the highest growth, that meets a job's goal.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Goal {
+    Time(f64),
+    Cpu(f64),
+    Growth(f64),
+}
+
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub(super) struct Row {
+    pub job: String,
+    pub interface: String,
+    /// The full size, and what it counts.
+    pub size: (u32, String),
+    pub is_bulk: bool,
+    pub peer: Option<String>,
+    pub goal: Option<Goal>,
+    /// At the small size and then at the full one: Conclave's cost, and then the peer's.
+    pub costs: Vec<Vec<Cost>>,
+    pub failure: Option<String>,
+}
+
+impl Row {
+    pub(super) fn name(&self) -> String {
+        format!("{}: {}", self.interface, self.job)
+    }
+
+    pub(super) fn progress(&self) -> String {
+        let cost = |cost: &Cost| format!("{}, CPU {}", duration(cost.seconds), duration(cost.cpu_seconds));
+        let costs: Vec<_> = self.costs.last().into_iter().flatten().map(cost).collect();
+        let outcome = self.failure.as_ref().map_or_else(|| costs.join(" / "), |failure| format!("FAILED: {failure}"));
+        format!("{:<64} {outcome}", self.name())
+    }
+
+    fn ratio(&self, size: usize, field: Field) -> Option<f64> {
+        let [ours, theirs] = &self.costs.get(size)?[..] else { return None };
+        Some(field(ours) / field(theirs)).filter(|ratio| ratio.is_normal())
+    }
+
+    /// Compares the full size with the small one. 1 means the same time for a call, or for each item of a bulk job.
+    fn growth(&self) -> Option<f64> {
+        let [small, full] = &self.costs[..] else { return None };
+        let is_resting = full[0].seconds == 0.0;
+        let field = if is_resting { CPU } else { TIME };
+        Some(field(&full[0]) / field(&small[0]) / if self.is_bulk { GROWTH.into() } else { 1.0 })
+    }
+
+    /// Returns what the goal limits, its value, and the limit.
+    fn against_goal(&self) -> Option<(&'static str, Option<f64>, f64)> {
+        Some(match self.goal? {
+            Goal::Time(limit) => ("time", self.ratio(1, TIME), limit),
+            Goal::Cpu(limit) => ("CPU", self.ratio(1, CPU), limit),
+            Goal::Growth(limit) => ("growth", self.growth(), limit),
+        })
+    }
+
+    fn misses_goal(&self) -> bool {
+        self.against_goal().is_some_and(|(_, value, limit)| value.is_none_or(|value| value > limit))
+    }
+
+    /// The highest of the ratios and of notable growth. A goal above 1 says that its baseline does less.
+    fn severity(&self) -> f64 {
+        let ratios = [0, 1].into_iter().flat_map(|size| [TIME, CPU].map(|field| self.ratio(size, field))).flatten();
+        let allowed = self.against_goal().map_or(1.0, |(.., limit)| limit.max(1.0));
+        ratios.chain(self.growth().filter(|growth| *growth > NOTABLE_GROWTH)).fold(0.0, f64::max) / allowed
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let none = || "–".to_owned();
+        let ours = |field: Field| self.costs.get(1).map_or("**failed**".to_owned(), |full| duration(field(&full[0])));
+        let marked = |ratio: f64| if ratio > 1.0 { format!("**{ratio:.2}**") } else { hundredths(ratio) };
+        let ratios = |field| match [0, 1].map(|size| self.ratio(size, field).map(marked)) {
+            [None, None] => none(),
+            both => both.map(|ratio| ratio.unwrap_or_else(none)).join(" → "),
+        };
+        let verdict = if self.misses_goal() { "**missed**" } else { "met" };
+        vec![
+            self.job.clone(),
+            self.interface.clone(),
+            format!("{} {}", thousands(self.size.0), self.size.1),
+            ours(TIME),
+            ours(CPU),
+            self.growth().map_or_else(none, hundredths),
+            self.peer.clone().unwrap_or_else(none),
+            ratios(TIME),
+            ratios(CPU),
+            self.against_goal().map(|(name, _, limit)| format!("{name} {limit}, {verdict}")).unwrap_or_default(),
+        ]
+    }
+}
+
+fn thousands(number: u32) -> String {
+    if number < 1_000 { number.to_string() } else { format!("{},{:03}", thousands(number / 1_000), number % 1_000) }
+}
+
+fn duration(seconds: f64) -> String {
+    match seconds {
+        1.0.. => format!("{} s", digits(seconds)),
+        0.001.. => format!("{} ms", digits(seconds * 1e3)),
+        ..=0.0 => "–".to_owned(),
+        _ => format!("{} µs", digits(seconds * 1e6)),
+    }
+}
+
+/// Failed rows come first, and then those that miss their goals.
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub(crate) struct Ranking(Vec<Row>);
+
+impl Ranking {
+    pub(super) fn of(mut rows: Vec<Row>) -> Self {
+        rows.sort_by(|left, right| right.severity().total_cmp(&left.severity()));
+        rows.sort_by_key(|row| (row.failure.is_none(), !row.misses_goal()));
+        Self(rows)
+    }
+
+    /// Adds the rows of an earlier run that this one has not measured again.
+    pub(crate) fn over(mut self, mut earlier: Self) -> Self {
+        earlier.0.retain(|old| self.0.iter().all(|new| new.name() != old.name()));
+        self.0.append(&mut earlier.0);
+        Self::of(self.0)
+    }
+
+    pub(crate) fn markdown(&self) -> String {
+        const HEADERS: [&str; 10] =
+            ["Job", "Through", "Size", "Time", "CPU", "Growth", "Beside", "Time ratio", "CPU ratio", "Goal"];
+        table(&HEADERS, self.0.iter().map(Row::cells))
+    }
+
+    /// Fails if a job did.
+    pub(crate) fn check(&self) -> Result<()> {
+        let failed: Vec<_> = self.0.iter().filter(|row| row.failure.is_some()).map(Row::progress).collect();
+        ensure!(failed.is_empty(), "jobs failed:\n{}", failed.join("\n"));
+        Ok(())
+    }
+
+    /// Prints the table, and fails if a job failed or missed its goal.
+    pub(crate) fn finish(&self) -> Result<()> {
+        println!("{}", self.markdown());
+        self.check()?;
+        let missed: Vec<_> = self.0.iter().filter(|row| row.misses_goal()).map(Row::name).collect();
+        ensure!(missed.is_empty(), MissedLimits(missed));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(job: &str, times: [[f64; 2]; 2]) -> Row {
+        let costs = times.map(|sides| sides.map(|seconds| Cost { seconds, cpu_seconds: seconds }).to_vec()).to_vec();
+        Row { job: job.to_owned(), costs, ..Row::default() }
+    }
+
+    #[test]
+    fn failures_and_missed_goals_rank_above_ratios_and_growth() {
+        let ranking = Ranking::of(vec![
+            Row { is_bulk: true, ..row("proportional", [[1.0, 4.0], [10.0, 40.0]]) },
+            row("slow when small", [[2.0, 1.0], [2.0, 4.0]]),
+            row("growing", [[1.0, 4.0], [10.0, 40.0]]),
+            Row { goal: Some(Goal::Time(0.5)), ..row("missed", [[1.0, 4.0], [1.0, 1.9]]) },
+            Row { job: "failed".to_owned(), failure: Some(String::new()), ..Row::default() },
+        ]);
+
+        let jobs: Vec<_> = ranking.0.iter().map(|row| row.job.as_str()).collect();
+        assert_eq!(jobs, ["failed", "missed", "growing", "slow when small", "proportional"]);
+        assert!(ranking.markdown().contains("| 0.25 → 0.53 | time 0.5, **missed** |"), "{}", ranking.markdown());
+        assert!(ranking.check().is_err());
+    }
+}
