@@ -1,5 +1,5 @@
 module conclave.test/etcdctl
 
-go 1.26.0
+go 1.27.0
 
 require go.etcd.io/etcd/etcdctl/v3 v3.5.36

@@ -1,6 +1,6 @@
 module conclave.test/oldclient
 
-go 1.21
+go 1.27.0
 
 require go.etcd.io/etcd/client/v3 v3.5.0
 
