@@ -13,12 +13,14 @@ cd "$(dirname "$0")/.."
 . scripts/find-only.sh
 
 # Generated Python needs a protobuf at least as new as its generator, so this is the oldest supported version.
-generator=grpcio-tools==1.71.2
-tools=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}/client-tools
+generator=grpcio-tools==1.86.1
+# Its pip selects compiled packages for the Python that created it.
+tools=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}/client-tools-$(python3 --version | cut -d' ' -f2)
 go=$(scripts/setup.sh oracle)
 export CGO_ENABLED=0
 
 pip_install() {
+  scripts/setup.sh python
   mkdir -p "$tools"
   (
     flock 9
@@ -47,15 +49,15 @@ build_testing_guide() {
   testing_guide go >"$1/source/go/guide/ledger_test.go"
   "$go" -C "$1/source/go" test -trimpath -ldflags=-s -vet=off -c -o "$1/guide/go-test" ./guide
   testing_guide python >"$1/guide/test_ledger.py"
-  pip_install --no-compile --upgrade --target "$1/pytest" 'pytest==8.*'
+  pip_install --no-compile --upgrade --target "$1/pytest" 'pytest==9.*'
 }
 
 # Writes the generated code of both packages below a temporary directory, $scratch.
 generate_in_scratch() {
   local module=module=github.com/conclave-dev/conclave
   pip_install "$generator"
-  GOBIN=$tools/bin "$go" install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.11
-  GOBIN=$tools/bin "$go" install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.0
+  GOBIN=$tools/bin "$go" install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
+  GOBIN=$tools/bin "$go" install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
 
   scratch=$(mktemp -d)
   trap 'rm -r "$scratch"' EXIT

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Generic, NamedTuple, Self, TypeVar
+from typing import NamedTuple, Self
 
 import grpc
 
@@ -21,7 +21,6 @@ from ._connection import MAX_ATTEMPT_TIMEOUT_S, Connection, Metadata
 from ._errors import is_transient
 from ._threads import Signal, new_lock, sleep, spawn, wait_for_any
 
-T = TypeVar("T")
 CALL_COPY_DELAY_S = 0.5
 URGENT_COPY_DELAY_S = 0.2
 # Each copy of a login costs a member a slow password check.
@@ -87,7 +86,7 @@ class BalancerDetector:
             for _ in range(_SURVEY_CALLS):
                 connection.start(_AUTH_STATUS, b"", (), _URGENT_SURVEY_AGE_S).add_done_callback(record)
 
-    def _record(self, survey: _Survey, earlier: _Survey | None, call: "grpc.Future[bytes]") -> None:
+    def _record(self, survey: _Survey, earlier: _Survey | None, call: grpc.Future[bytes]) -> None:
         if not isinstance(error := call.exception(), grpc.RpcError):
             survey.members.append(etcd.AnyResponse.FromString(call.result()).header.member_id)
         elif not is_transient(error):
@@ -114,7 +113,7 @@ class BalancerDetector:
             connection.start(_INFO, b"", metadata, MAX_ATTEMPT_TIMEOUT_S).add_done_callback(self._record_info)
         return bool(self._deduplicates)
 
-    def _record_info(self, call: "grpc.Future[bytes]") -> None:
+    def _record_info(self, call: grpc.Future[bytes]) -> None:
         # Only Conclave deduplicates, and only Conclave has this method. Even a permission error shows that it exists.
         if not isinstance(error := call.exception(), grpc.RpcError):
             self._deduplicates = True
@@ -122,7 +121,7 @@ class BalancerDetector:
             self._deduplicates = error.code() != grpc.StatusCode.UNIMPLEMENTED
 
 
-class Copy(NamedTuple, Generic[T]):
+class Copy[T](NamedTuple):
     """One sending of a call."""
 
     call: T
@@ -130,14 +129,14 @@ class Copy(NamedTuple, Generic[T]):
     cancel: Callable[[], object]
 
 
-def send_unary(start: Callable[..., "grpc.Future[bytes]"], *arguments: object) -> "Copy[grpc.Future[bytes]]":
+def send_unary(start: Callable[..., grpc.Future[bytes]], *arguments: object) -> Copy[grpc.Future[bytes]]:
     call = start(*arguments)
     responded = Signal()
     call.add_done_callback(lambda _: responded.set())
     return Copy(call, responded, call.cancel)
 
 
-class Call(Generic[T]):
+class Call[T]:
     """An idempotent call, for one thread. Behind a balancer, it sends copies while that thread waits for it.
 
     It sends none while `is_excused` is true. With `can_race`, the first response wins. Otherwise only the newest copy

@@ -4,11 +4,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
 from contextvars import copy_context
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ._threads import Signal
 
-T = TypeVar("T")
 # For each task of `run_until`, the task that it stands in for.
 _callers: dict[object, object] = {}
 
@@ -29,10 +28,10 @@ def on_loop(loop: asyncio.AbstractEventLoop, action: Callable[[], object]) -> Ca
     return schedule
 
 
-async def run_until(signal: Signal, work: Callable[[], Awaitable[T]]) -> T:
+async def run_until[T](signal: Signal, work: Callable[[], Awaitable[T]]) -> T:
     """Await `work` in a task of its own, and cancel that once when the signal is set.
 
-    The caller can then trust its own count of cancellations, which a failing TaskGroup raises before Python 3.13.
+    The signal therefore never changes the caller's own count of cancellations.
     As with a plain `await`, the work shares the caller's locks, and hands back its context variables and any exception.
     """
     checked = _CheckedWork(signal, work)
@@ -47,7 +46,7 @@ async def run_until(signal: Signal, work: Callable[[], Awaitable[T]]) -> T:
                 raise checked.exit from checked.exit.__cause__
 
 
-class _CheckedWork(Generic[T]):
+class _CheckedWork[T]:
     """Looks at the signal whenever the work wakes. After a pause, its timers fire before the signal's listener runs."""
 
     def __init__(self, signal: Signal, work: Callable[[], Awaitable[T]]) -> None:

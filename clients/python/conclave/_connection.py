@@ -2,7 +2,6 @@
 
 import socket
 from collections.abc import Iterator
-from typing import TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -15,7 +14,6 @@ from ._gevent import native_grpc
 from ._heartbeats import HeartbeatGroup
 from ._threads import Job, Signal, new_lock, spawn, unpatched
 
-Response = TypeVar("Response", bound=Message)
 Metadata = tuple[tuple[str, str], ...]
 RETRY_PAUSE_S = 0.1
 ATTEMPT_TIMEOUT_S = 2.0
@@ -88,7 +86,7 @@ class Endpoint:
             self._looking_up.release()
 
 
-def probe_failure(probe: "grpc.Future[bytes]") -> ConnectionError | None:
+def probe_failure(probe: grpc.Future[bytes]) -> ConnectionError | None:
     """Wait for a probe. It passes if its member responds and has a leader."""
     if not isinstance(error := probe.exception(), grpc.RpcError):
         return NotServingError("the member is not serving") if probe.result() == _NOT_SERVING else None
@@ -128,14 +126,14 @@ class Connection:
         with native_grpc():
             self.channel.close()
 
-    def start(self, path: str, request: bytes, metadata: Metadata, timeout: float) -> "grpc.Future[bytes]":
+    def start(self, path: str, request: bytes, metadata: Metadata, timeout: float) -> grpc.Future[bytes]:
         with native_grpc():
             method: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(path)
             return method.future(request, timeout=timeout, metadata=metadata)
 
-    def stream(
+    def stream[Response: Message](
         self, path: str, requests: Iterator[Message], response: type[Response], metadata: Metadata
-    ) -> "grpc._CallIterator[Response]":
+    ) -> grpc._CallIterator[Response]:
         start: grpc.StreamStreamMultiCallable[Message, Response]
         start = self.channel.stream_stream(path, lambda request: request.SerializeToString(), response.FromString)
         with native_grpc():
@@ -144,7 +142,7 @@ class Connection:
     def record_response(self, encoded: bytes) -> None:
         self.heard_at[etcd.AnyResponse.FromString(encoded).header.member_id] = _clock.now()
 
-    def start_probe(self, timeout: float) -> "grpc.Future[bytes]":
+    def start_probe(self, timeout: float) -> grpc.Future[bytes]:
         return self.start("/grpc.health.v1.Health/Check", b"", REQUIRE_LEADER, timeout)
 
     def probe(self, timeout: float) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import partial
-from typing import TypedDict, TypeVar, Unpack
+from typing import TypedDict, Unpack
 
 import grpc
 from google.protobuf.message import Message
@@ -29,7 +29,6 @@ from ._watch_monitor import WatchMonitor
 from ._watchdog import Watchdog
 from .v1.watch_pb2 import KeyValue
 
-T = TypeVar("T")
 _PAGE_KEYS = 250
 _MAX_LISTINGS = 5
 _MAX_AIO_THREADS = 32
@@ -141,7 +140,7 @@ class Core:
         except ConclaveError as error:
             log.warning("cannot renew the login: %s", error)
 
-    def retry(
+    def retry[T](
         self,
         attempt: Callable[[Connection, Metadata, float], T],
         timeout: float | None = None,

@@ -3,7 +3,8 @@ from conclave.v1 import watch_pb2 as _watch_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -37,7 +38,7 @@ class RangeResponse(_message.Message):
     header: _header_pb2.ResponseHeader
     kvs: _containers.RepeatedCompositeFieldContainer[_watch_pb2.KeyValue]
     more: bool
-    def __init__(self, header: _Optional[_Union[_header_pb2.ResponseHeader, _Mapping]] = ..., kvs: _Optional[_Iterable[_Union[_watch_pb2.KeyValue, _Mapping]]] = ..., more: bool = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[_header_pb2.ResponseHeader, _Mapping]] = ..., kvs: _Optional[_Iterable[_Union[_watch_pb2.KeyValue, _Mapping]]] = ..., more: _Optional[bool] = ...) -> None: ...
 
 class PutRequest(_message.Message):
     __slots__ = ("key", "value", "lease")
@@ -87,7 +88,7 @@ class TxnResponse(_message.Message):
     __slots__ = ("succeeded",)
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     succeeded: bool
-    def __init__(self, succeeded: bool = ...) -> None: ...
+    def __init__(self, succeeded: _Optional[bool] = ...) -> None: ...
 
 class LeaseRevokeRequest(_message.Message):
     __slots__ = ("id",)

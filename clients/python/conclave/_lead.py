@@ -6,7 +6,7 @@ import random
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TypedDict, TypeVar, Unpack, overload
+from typing import TypedDict, Unpack, overload
 
 import grpc
 
@@ -20,7 +20,6 @@ from ._login import MAX_REJOIN_PAUSE_S
 from ._session import Session
 from ._threads import Job, Signal, spawn, spawn_beside_caller, wait_for_any
 
-T = TypeVar("T")
 # How long the thread that waits for `stop` can outlive `lead`.
 _STOP_WAIT_S = 1.0
 _RESIGNATION_WAIT_S = 1.0
@@ -52,18 +51,18 @@ class Backoff:
 
 
 @overload
-def lead(
+def lead[T](
     client: Client, election: str, work: Callable[[Guard], T], *, stop: None = None, **options: Unpack[LeadOptions]
 ) -> T: ...
 
 
 @overload
-def lead(
+def lead[T](
     client: Client, election: str, work: Callable[[Guard], T], *, stop: threading.Event, **options: Unpack[LeadOptions]
 ) -> T | None: ...
 
 
-def lead(
+def lead[T](
     client: Client,
     election: str,
     work: Callable[[Guard], T],
@@ -98,7 +97,7 @@ def lead(
                 former = session
                 try:
                     return _lead_once(Lock(session, election, value=value), work, stopped)
-                except (KeyboardInterrupt, SystemExit):
+                except KeyboardInterrupt, SystemExit:
                     stopped.set()  # Shortens the wait below.
                     raise
                 finally:
@@ -179,7 +178,7 @@ def _open_unless(stopped: Signal, open_session: Callable[[], Session]) -> Sessio
     return session
 
 
-def _lead_once(lock: Lock, work: Callable[[Guard], T], stopped: Signal) -> T | None:
+def _lead_once[T](lock: Lock, work: Callable[[Guard], T], stopped: Signal) -> T | None:
     entry, _ = lock._prepare(None)
     lock._enqueue(entry)
     wait_for_any(entry.settled, stopped)

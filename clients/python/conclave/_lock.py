@@ -35,7 +35,7 @@ class Lock(LockBase):
         """An event that is set, and stays set, when this acquisition first stops being protected."""
         return self._lost_signal().event
 
-    def acquire(self, timeout: float | None = math.inf) -> "Guard":
+    def acquire(self, timeout: float | None = math.inf) -> Guard:
         """Wait for the lock, for `timeout` seconds at most. With 0, do not queue.
 
         Raise HeldError if the time passes, UnavailableError if it passes in an outage, or LostError.
@@ -72,7 +72,7 @@ class Lock(LockBase):
         """Like `put`, for several keys in one transaction. A value of None deletes its key."""
         self._write(self._require(self._own()), changes)
 
-    def __enter__(self) -> "Guard":
+    def __enter__(self) -> Guard:
         self._owners.is_contested = True
         # A block takes over what its own thread has acquired, as in `lock.acquire(5)` followed by `with lock:`.
         entry = self._own() or self._acquire(None)

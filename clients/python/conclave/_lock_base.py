@@ -129,7 +129,7 @@ class LockBase(ABC):
     def _caller(self) -> object:
         """Return the running thread or task."""
 
-    def _become_guard(self, lock: "LockBase", granted: Acquisition) -> None:
+    def _become_guard(self, lock: LockBase, granted: Acquisition) -> None:
         self._guarded = granted
         self._acquisitions = [granted]
         self._siblings = lock._siblings

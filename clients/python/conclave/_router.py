@@ -20,7 +20,6 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 import grpc
 
@@ -31,7 +30,6 @@ from ._errors import ClosedError, UnavailableError
 from ._threads import Condition, Job, Signal, sleep, spawn
 from ._wait_log import WaitLog
 
-T = TypeVar("T")
 # A call is overdue after this time. Its member then has as long again to pass a probe.
 CALL_OVERDUE_S = 1.0
 _DIAL_INTERVAL_S = 0.15
@@ -122,7 +120,7 @@ class Router:
             if not self._current and _clock.now() < self._fast_from:
                 self._fast_from = self._next_dial_at = _clock.now()
 
-    def await_response(
+    def await_response[T](
         self,
         call: Call[T],
         deadline: float = math.inf,
@@ -168,7 +166,7 @@ class Router:
         for connection in connections:
             connection.close()
 
-    def _doubt(self, call: Call[T], moment: float, deadline: float) -> None:
+    def _doubt[T](self, call: Call[T], moment: float, deadline: float) -> None:
         """Doubt a call's connection. Raise ConnectionError if another one wins before the response arrives."""
         with self._mutex:
             if call.connection is self._current:

@@ -53,7 +53,7 @@ class Acquisition:
     # The thread or task that asked.
     owner: object
     # All acquisitions of the same Lock object and its guards.
-    siblings: list["Acquisition"]
+    siblings: list[Acquisition]
     # Nonzero once the lock was granted.
     token: int = 0
     # Why the acquisition has ended: it failed, was lost or was released.
@@ -72,7 +72,7 @@ class Acquisition:
     # Set when the acquisition no longer has a key in the store, or the session has ended.
     gone: Signal = field(default_factory=Signal)
 
-    def local_holder(self) -> "Acquisition | None":
+    def local_holder(self) -> Acquisition | None:
         """Return the sibling that was granted and is not yet released, even if it was lost."""
         return next((other for other in self.siblings if other.token and not other.is_released), None)
 

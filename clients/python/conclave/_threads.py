@@ -14,9 +14,8 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cached_property, partial
 from queue import SimpleQueue
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
-T = TypeVar("T")
 # Longer waits are made in parts. gevent takes a wait without a timer for a deadlock.
 _MAX_WAIT_S = 86400.0
 # Whether the running code must stay clear of gevent.
@@ -232,12 +231,12 @@ def start_clean_up(task: Callable[[], object]) -> Signal | None:
     try:
         # `threading.Thread` needs a lock, which the interrupted code may also hold.
         unpatched("_thread", "start_new_thread")(natively()(run), ())
-    except RuntimeError:  # Python 3.12 starts no thread in an `atexit` function.
+    except RuntimeError:  # The system's limit of threads is reached.
         return None
     return done
 
 
-class Job(Generic[T]):
+class Job[T]:
     """Runs a task in a thread. Unlike an executor's thread, this one does not delay the end of the program."""
 
     _value: T

@@ -50,7 +50,7 @@ def write(
     `headers` has its idempotency key, and is empty if the call is harmless to repeat.
     """
 
-    def send() -> "Copy[grpc.Future[bytes]]":
+    def send() -> Copy[grpc.Future[bytes]]:
         copy = send_unary(connection.start, path, request, metadata + headers, _timeout(deadline))
         if give_up:
             copy.responded.causes.append(give_up.is_set)
@@ -106,7 +106,7 @@ def read(
 ) -> bytes:
     """Read a range. A stream of one response is the same on the wire as a unary call, but reveals its headers early."""
 
-    def start() -> "grpc._CallIterator[bytes]":
+    def start() -> grpc._CallIterator[bytes]:
         method: grpc.UnaryStreamMultiCallable[bytes, bytes] = connection.channel.unary_stream("/etcdserverpb.KV/Range")
         with native_grpc():
             return method(request, timeout=_timeout(deadline), metadata=metadata)
@@ -115,7 +115,7 @@ def read(
     calls = itertools.chain([first], iter(start, None))
     supervisors: list[Job[grpc._CallIterator[bytes]]] = []
 
-    def send() -> "Copy[grpc._CallIterator[bytes]]":
+    def send() -> Copy[grpc._CallIterator[bytes]]:
         call = next(calls)
         return Copy(call, Job("headers", call.initial_metadata).done, call.cancel)
 

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 import grpc
 
@@ -26,7 +26,6 @@ from ._threads import Signal, new_lock, spawn, start_clean_up
 from ._watch_monitor import WatchStream, transfer_time
 from .v1.watch_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
 
-T = TypeVar("T")
 _RESTART_PAUSE_S = 0.5
 _MAX_LISTING_TIMEOUT_S = 900.0
 
@@ -178,7 +177,7 @@ class Mirror:
             del self._unread[key]
 
 
-class Watch(Closable, Generic[T]):
+class Watch[T](Closable):
     """An iterator over the current value and then each new one, for one reader. A slow reader gets only the newest.
 
     After the first value, it waits out any outage.

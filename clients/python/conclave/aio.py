@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Generic, Literal, Self, TypeVar, Unpack, overload
+from typing import Any, Literal, Self, Unpack, overload
 
 from . import _client, _discovery, _keys, _lock, _service, _session, _watch
 from ._cancellation import acting_task, on_loop, run_until
@@ -46,9 +46,6 @@ __all__ = [
     "watch_prefix",
     "watch_service_changes",
 ]
-
-T = TypeVar("T")
-Resource = TypeVar("Resource", bound=_session.Session | _service.Registration)
 
 
 class _LostEvent(asyncio.Event):
@@ -89,7 +86,7 @@ async def _wait(signal: Signal, timeout: float | None) -> bool:
     return signal.is_set()
 
 
-def _start(task: Callable[[], T]) -> Future[T]:
+def _start[T](task: Callable[[], T]) -> Future[T]:
     """Run a task in a thread of its own, so that it does not queue behind the application's work."""
     executor = ThreadPoolExecutor(1, "conclave-aio")
     future = executor.submit(task)
@@ -97,7 +94,7 @@ def _start(task: Callable[[], T]) -> Future[T]:
     return future
 
 
-async def _call(core: Core, call: Callable[[], T], *, can_give_up: bool = True) -> T:
+async def _call[T](core: Core, call: Callable[[], T], *, can_give_up: bool = True) -> T:
     """Make a read or write in one of the client's threads. With `can_give_up`, a cancellation ends its retries."""
     core.check_process()
     if core.router.is_closed:
@@ -122,7 +119,7 @@ class Client(_client.Client):
         await asyncio.shield(asyncio.wrap_future(_start(self.close)))
 
 
-class _Opened(Generic[Resource]):
+class _Opened[Resource: _session.Session | _service.Registration]:
     """A blocking object that `await` or `async with` opens."""
 
     def __init__(self, create: Callable[[], Resource]) -> None:
@@ -222,7 +219,7 @@ class Lock(LockBase):
             self._lost = (signal, _LostEvent(signal, loop))
         return self._lost[1]
 
-    def acquire(self, timeout: float | None = math.inf) -> Coroutine[Any, Any, "Guard"]:
+    def acquire(self, timeout: float | None = math.inf) -> Coroutine[Any, Any, Guard]:
         entry, limit = self._prepare(timeout)
         return self._acquire(entry, limit)
 
@@ -235,7 +232,7 @@ class Lock(LockBase):
     def write(self, changes: Changes) -> Coroutine[Any, Any, None]:
         return _call(self._core, partial(self._write, self._require(self._own()), changes))
 
-    async def __aenter__(self) -> "Guard":
+    async def __aenter__(self) -> Guard:
         # A block takes over what its own task has acquired.
         entry = self._own()
         if entry is None:
@@ -253,7 +250,7 @@ class Lock(LockBase):
         elif error_type is None:
             raise loss
 
-    async def _acquire(self, entry: Acquisition, limit: float | None) -> "Guard":
+    async def _acquire(self, entry: Acquisition, limit: float | None) -> Guard:
         self._loop = asyncio.get_running_loop()
         if entry.owner is None:  # `acquire` was called outside the event loop.
             self._assign_to_caller(entry)
@@ -289,7 +286,7 @@ class Guard(Lock):
         self._become_guard(lock, granted)
 
 
-class Watch(Generic[T]):
+class Watch[T]:
     """See `conclave.Watch`."""
 
     def __init__(self, inner: _watch.Watch[T]) -> None:
@@ -347,7 +344,7 @@ def watch_prefix(client: _client.Client, prefix: str | bytes) -> Watch[dict[byte
 
 
 @overload
-async def lead(
+async def lead[T](
     client: _client.Client,
     election: str,
     work: Callable[[Guard], Awaitable[T]],
@@ -358,7 +355,7 @@ async def lead(
 
 
 @overload
-async def lead(
+async def lead[T](
     client: _client.Client,
     election: str,
     work: Callable[[Guard], Awaitable[T]],
@@ -368,7 +365,7 @@ async def lead(
 ) -> T | None: ...
 
 
-async def lead(
+async def lead[T](
     client: _client.Client,
     election: str,
     work: Callable[[Guard], Awaitable[T]],
@@ -468,7 +465,7 @@ async def _resign(session: _session.Session, stop: asyncio.Event, is_cancelled: 
     await _wait(resigned, timeout)
 
 
-async def _run_until_lost(
+async def _run_until_lost[T](
     work: Callable[[Guard], Awaitable[T]], guard: Guard, stop: asyncio.Event, is_cancelled: Callable[[], bool]
 ) -> T:
     guard.lost.causes.append(stop.is_set)

@@ -12,11 +12,9 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from conclave import Client, Guard, HeldError, Lock, LostError, Session, UnavailableError, aio
 
-T = TypeVar("T")
 KIND, ENDPOINTS, USER, PASSWORD, NAMESPACE, TTL = sys.argv[1:]
 WORKERS = 8
 DEADLINES_MS = (0, 1, 4, 16, 64)
@@ -102,7 +100,7 @@ class Asyncio:
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
         self.session = self.start(aio.Session(connect(), ttl=int(TTL)).__aenter__()).result()
 
-    def start(self, coroutine: Coroutine[object, None, T]) -> Future[T]:
+    def start[T](self, coroutine: Coroutine[object, None, T]) -> Future[T]:
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 
     def acquire(self, name: str) -> None:

@@ -2,7 +2,8 @@ from conclave.v1 import header_pb2 as _header_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -24,7 +25,7 @@ class AcquireRequest(_message.Message):
     shared: bool
     now: bool
     left: _containers.RepeatedCompositeFieldContainer[ReleaseRequest]
-    def __init__(self, name: _Optional[bytes] = ..., session: _Optional[int] = ..., place: _Optional[int] = ..., value: _Optional[bytes] = ..., holders: _Optional[int] = ..., shared: bool = ..., now: bool = ..., left: _Optional[_Iterable[_Union[ReleaseRequest, _Mapping]]] = ...) -> None: ...
+    def __init__(self, name: _Optional[bytes] = ..., session: _Optional[int] = ..., place: _Optional[int] = ..., value: _Optional[bytes] = ..., holders: _Optional[int] = ..., shared: _Optional[bool] = ..., now: _Optional[bool] = ..., left: _Optional[_Iterable[_Union[ReleaseRequest, _Mapping]]] = ...) -> None: ...
 
 class AcquireResponse(_message.Message):
     __slots__ = ("header", "key", "token")
@@ -44,7 +45,7 @@ class ReleaseRequest(_message.Message):
     key: bytes
     token: int
     answered: bool
-    def __init__(self, key: _Optional[bytes] = ..., token: _Optional[int] = ..., answered: bool = ...) -> None: ...
+    def __init__(self, key: _Optional[bytes] = ..., token: _Optional[int] = ..., answered: _Optional[bool] = ...) -> None: ...
 
 class ReleaseResponse(_message.Message):
     __slots__ = ("header", "released")
@@ -52,4 +53,4 @@ class ReleaseResponse(_message.Message):
     RELEASED_FIELD_NUMBER: _ClassVar[int]
     header: _header_pb2.ResponseHeader
     released: bool
-    def __init__(self, header: _Optional[_Union[_header_pb2.ResponseHeader, _Mapping]] = ..., released: bool = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[_header_pb2.ResponseHeader, _Mapping]] = ..., released: _Optional[bool] = ...) -> None: ...

@@ -3,7 +3,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -71,7 +72,7 @@ class AcquireLock(_message.Message):
     no_wait: bool
     last: LockEvent
     etcd_key: bool
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., value: _Optional[bytes] = ..., permits: _Optional[int] = ..., shared: bool = ..., no_wait: bool = ..., last: _Optional[_Union[LockEvent, _Mapping]] = ..., etcd_key: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., value: _Optional[bytes] = ..., permits: _Optional[int] = ..., shared: _Optional[bool] = ..., no_wait: _Optional[bool] = ..., last: _Optional[_Union[LockEvent, _Mapping]] = ..., etcd_key: _Optional[bool] = ...) -> None: ...
 
 class ReleaseLock(_message.Message):
     __slots__ = ("id", "writes_completed")
@@ -79,7 +80,7 @@ class ReleaseLock(_message.Message):
     WRITES_COMPLETED_FIELD_NUMBER: _ClassVar[int]
     id: int
     writes_completed: bool
-    def __init__(self, id: _Optional[int] = ..., writes_completed: bool = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., writes_completed: _Optional[bool] = ...) -> None: ...
 
 class LockSessionResponse(_message.Message):
     __slots__ = ("events", "status", "max_request_bytes", "key_prefix", "others_safe_ms")

@@ -3,7 +3,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -72,7 +73,7 @@ class ServiceInstance(_message.Message):
     mod_revision: int
     absence: Absence
     node_checks: _containers.RepeatedCompositeFieldContainer[InstanceCheck]
-    def __init__(self, service: _Optional[str] = ..., id: _Optional[str] = ..., node: _Optional[str] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., tags: _Optional[_Iterable[str]] = ..., meta: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., warning_weight: _Optional[int] = ..., checks: _Optional[_Iterable[_Union[InstanceCheck, _Mapping]]] = ..., health: _Optional[_Union[Health, str]] = ..., maintenance_reason: _Optional[str] = ..., managed: bool = ..., mod_revision: _Optional[int] = ..., absence: _Optional[_Union[Absence, str]] = ..., node_checks: _Optional[_Iterable[_Union[InstanceCheck, _Mapping]]] = ...) -> None: ...
+    def __init__(self, service: _Optional[str] = ..., id: _Optional[str] = ..., node: _Optional[str] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., tags: _Optional[_Iterable[str]] = ..., meta: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., warning_weight: _Optional[int] = ..., checks: _Optional[_Iterable[_Union[InstanceCheck, _Mapping]]] = ..., health: _Optional[_Union[Health, str]] = ..., maintenance_reason: _Optional[str] = ..., managed: _Optional[bool] = ..., mod_revision: _Optional[int] = ..., absence: _Optional[_Union[Absence, str]] = ..., node_checks: _Optional[_Iterable[_Union[InstanceCheck, _Mapping]]] = ...) -> None: ...
 
 class InstanceCheck(_message.Message):
     __slots__ = ("id", "name", "notes", "ttl_ms", "http", "tcp", "grpc", "method", "headers", "grpc_tls", "tls_skip_verify", "interval_ms", "timeout_ms", "success_before_passing", "failures_before_warning", "failures_before_critical", "deregister_after_ms", "status", "output")
@@ -121,7 +122,7 @@ class InstanceCheck(_message.Message):
     deregister_after_ms: int
     status: Health
     output: str
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., notes: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., http: _Optional[str] = ..., tcp: _Optional[str] = ..., grpc: _Optional[str] = ..., method: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., grpc_tls: bool = ..., tls_skip_verify: bool = ..., interval_ms: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., success_before_passing: _Optional[int] = ..., failures_before_warning: _Optional[int] = ..., failures_before_critical: _Optional[int] = ..., deregister_after_ms: _Optional[int] = ..., status: _Optional[_Union[Health, str]] = ..., output: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., notes: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., http: _Optional[str] = ..., tcp: _Optional[str] = ..., grpc: _Optional[str] = ..., method: _Optional[str] = ..., headers: _Optional[_Mapping[str, str]] = ..., grpc_tls: _Optional[bool] = ..., tls_skip_verify: _Optional[bool] = ..., interval_ms: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., success_before_passing: _Optional[int] = ..., failures_before_warning: _Optional[int] = ..., failures_before_critical: _Optional[int] = ..., deregister_after_ms: _Optional[int] = ..., status: _Optional[_Union[Health, str]] = ..., output: _Optional[str] = ...) -> None: ...
 
 class RegistryResponse(_message.Message):
     __slots__ = ("header",)
@@ -135,7 +136,7 @@ class RegisterRequest(_message.Message):
     KEEP_OTHER_CHECKS_FIELD_NUMBER: _ClassVar[int]
     instance: ServiceInstance
     keep_other_checks: bool
-    def __init__(self, instance: _Optional[_Union[ServiceInstance, _Mapping]] = ..., keep_other_checks: bool = ...) -> None: ...
+    def __init__(self, instance: _Optional[_Union[ServiceInstance, _Mapping]] = ..., keep_other_checks: _Optional[bool] = ...) -> None: ...
 
 class DeregisterRequest(_message.Message):
     __slots__ = ("service", "id", "node")
@@ -175,7 +176,7 @@ class SetMaintenanceRequest(_message.Message):
     node: str
     enable: bool
     reason: str
-    def __init__(self, service: _Optional[str] = ..., id: _Optional[str] = ..., node: _Optional[str] = ..., enable: bool = ..., reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, service: _Optional[str] = ..., id: _Optional[str] = ..., node: _Optional[str] = ..., enable: _Optional[bool] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class AddCheckRequest(_message.Message):
     __slots__ = ("service", "id", "node", "check")
@@ -231,7 +232,7 @@ class ListServicesRequest(_message.Message):
     limit: int
     page_token: str
     serializable: bool
-    def __init__(self, limit: _Optional[int] = ..., page_token: _Optional[str] = ..., serializable: bool = ...) -> None: ...
+    def __init__(self, limit: _Optional[int] = ..., page_token: _Optional[str] = ..., serializable: _Optional[bool] = ...) -> None: ...
 
 class ServiceSummary(_message.Message):
     __slots__ = ("name", "passing", "warning", "critical", "maintenance", "starting")
@@ -273,7 +274,7 @@ class ListInstancesRequest(_message.Message):
     serializable: bool
     tags: _containers.RepeatedScalarFieldContainer[str]
     healthy_only: bool
-    def __init__(self, service: _Optional[str] = ..., limit: _Optional[int] = ..., page_token: _Optional[str] = ..., serializable: bool = ..., tags: _Optional[_Iterable[str]] = ..., healthy_only: bool = ...) -> None: ...
+    def __init__(self, service: _Optional[str] = ..., limit: _Optional[int] = ..., page_token: _Optional[str] = ..., serializable: _Optional[bool] = ..., tags: _Optional[_Iterable[str]] = ..., healthy_only: _Optional[bool] = ...) -> None: ...
 
 class ListInstancesResponse(_message.Message):
     __slots__ = ("header", "instances", "next_page_token")

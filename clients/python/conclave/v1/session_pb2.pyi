@@ -1,7 +1,8 @@
 from conclave.v1 import header_pb2 as _header_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -19,7 +20,7 @@ class Open(_message.Message):
     grace_ms: int
     delay_ms: int
     ends_with_promise: bool
-    def __init__(self, session: _Optional[int] = ..., stream: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., grace_ms: _Optional[int] = ..., delay_ms: _Optional[int] = ..., ends_with_promise: bool = ...) -> None: ...
+    def __init__(self, session: _Optional[int] = ..., stream: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., grace_ms: _Optional[int] = ..., delay_ms: _Optional[int] = ..., ends_with_promise: _Optional[bool] = ...) -> None: ...
 
 class Beat(_message.Message):
     __slots__ = ("number",)
@@ -43,4 +44,4 @@ class HoldResponse(_message.Message):
     beat: int
     safe_ms: int
     ended: bool
-    def __init__(self, header: _Optional[_Union[_header_pb2.ResponseHeader, _Mapping]] = ..., session: _Optional[int] = ..., beat: _Optional[int] = ..., safe_ms: _Optional[int] = ..., ended: bool = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[_header_pb2.ResponseHeader, _Mapping]] = ..., session: _Optional[int] = ..., beat: _Optional[int] = ..., safe_ms: _Optional[int] = ..., ended: _Optional[bool] = ...) -> None: ...
