@@ -8,10 +8,10 @@ const script = (path) => read(path).replace(/\/\/# sourceMappingURL=.*\n?/, "");
 const license = (name) => `${name} ${JSON.parse(read(`${name}/package.json`)).version}\n\n${read(`${name}/LICENSE`)}`;
 
 const files = {
-  "preact.js": script("preact/dist/preact.module.js"),
+  "preact.js": script("preact/dist/preact.mjs"),
   "preact.d.ts": 'export * from "preact";\n',
   // Browsers resolve a package name only through an inline import map, which the content security policy forbids.
-  "hooks.js": script("preact/hooks/dist/hooks.module.js").replace('from"preact"', 'from"./preact.js"'),
+  "hooks.js": script("preact/hooks/dist/hooks.mjs").replace('from"preact"', 'from"./preact.js"'),
   "hooks.d.ts": 'export * from "preact/hooks";\n',
   "htm.js": script("htm/dist/htm.module.js"),
   "htm.d.ts": 'export { default } from "htm";\n',

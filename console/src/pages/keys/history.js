@@ -40,7 +40,7 @@ export async function previousChange(key, { revision }) {
 async function loadPage(key, revision) {
   const changes = [];
   let change = await latestChange(key, revision);
-  for (let bytes = 0; change && changes.length < PAGE_VERSIONS && bytes < PAGE_BYTES; ) {
+  for (let bytes = 0; change && changes.length < PAGE_VERSIONS && bytes < PAGE_BYTES;) {
     const previous = await previousChange(key, change);
     changes.push({ ...change, previous });
     bytes += previous?.kv?.value?.length ?? 0;
