@@ -15,7 +15,7 @@ cd "$(dirname "$0")/.."
 
 name=${1:?name a program}
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
-version=$(cat scripts/applications.sh tests/foreign/{go-client-3.5.0,consul-*}/*.* | sha256sum | cut -c1-16)
+version=$(cat scripts/applications.sh .python-version tests/foreign/{go-client-3.5.0,consul-*}/*.* | sha256sum | cut -c1-16)
 out=$cache/application-$name-$version
 
 from_conda() {
@@ -45,7 +45,7 @@ etcd_from_debian() {
 patroni_from_debian() {
   from_debian "$1" patroni python3-{dateutil,dnspython,etcd,six,urllib3}
   python3 -m venv "$out/python"
-  "$out/python/bin/pip" -q --disable-pip-version-check install psutil==7.0.0 psycopg2-binary==2.9.10 PyYAML==6.0.2
+  "$out/python/bin/pip" -q --disable-pip-version-check install psutil==7.2.2 psycopg2-binary==2.9.13 PyYAML==6.0.5
   printf '#!/bin/sh\nPYTHONPATH="%s" exec "%s" "$@"\n' "$out/debian/usr/lib/python3/dist-packages" \
     "$out/python/bin/python" >"$out/bin/$name"
   chmod +x "$out/bin/$name"
@@ -56,7 +56,7 @@ from_go_module() {
   local go module=$1
   go=$(scripts/setup.sh oracle)
   mkdir -p "$out/bin"
-  printf 'module application\ngo 1.26.0\nrequire %s %s\n' "$module" "$2" >"$out/go.mod"
+  printf 'module application\ngo 1.27.0\nrequire %s %s\n' "$module" "$2" >"$out/go.mod"
   CGO_ENABLED=0 "$go" build -C "$out" -mod=mod -trimpath -o "bin/$name" "$module"
 }
 
@@ -69,7 +69,7 @@ if ! [ -e "$out/complete" ]; then
     consul) from_conda consul=1.7.3 ;;
     consul-python)
       python3 -m venv "$out"
-      "$out/bin/pip" -q --disable-pip-version-check install py-consul==1.8.0
+      "$out/bin/pip" -q --disable-pip-version-check install py-consul==1.9.0
       { echo "#!$out/bin/python" && cat "tests/foreign/$name/main.py"; } >"$out/bin/$name"
       chmod +x "$out/bin/$name"
       ;;
@@ -95,7 +95,7 @@ if ! [ -e "$out/complete" ]; then
     patroni)
       from_conda postgresql=17
       python3 -m venv "$out/python"
-      "$out/python/bin/pip" -q --disable-pip-version-check install 'patroni[consul,etcd3,psycopg2-binary]==4.1.5'
+      "$out/python/bin/pip" -q --disable-pip-version-check install 'patroni[consul,etcd3,psycopg2-binary]==4.1.6'
       ln -s ../python/bin/patroni "$out/bin/patroni"
       ;;
     patroni-3.0) patroni_from_debian bookworm ;;

@@ -8,7 +8,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}/tools/charts-1
+cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}/tools/charts-python-$(cat .python-version)
 mkdir -p "$(dirname "$cache")"
 # Two runs at once would take each other's files away.
 exec 9>"$cache.lock"

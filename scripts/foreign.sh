@@ -25,7 +25,7 @@ without() { echo "$*"; exit 69; }
 python_with() {
   local folder=$1
   shift
-  python3 -c 'import ensurepip' 2>/dev/null || without "python3 with venv"
+  scripts/setup.sh python || without "Python $(cat .python-version) with venv"
   python3 -m venv "$folder" >&2
   "$folder/bin/python" -m pip -q --disable-pip-version-check install "$@" >&2
 }
@@ -57,7 +57,7 @@ get_node() {
 
 get_rust() {
   # Its build script wants a protoc, and there is one in PyPI.
-  python_with "$work/tools" grpcio-tools==1.85.1
+  python_with "$work/tools" grpcio-tools==1.86.1
   printf '#!/bin/sh\nexec "%s/tools/bin/python" -m grpc_tools.protoc "$@"\n' "$work" >"$work/protoc"
   chmod +x "$work/protoc"
   PROTOC=$work/protoc cargo build --quiet --locked --manifest-path tests/foreign/rust/Cargo.toml --target-dir "$work/target" >&2
@@ -119,7 +119,7 @@ esac
 # Without what comes of running a program where it stands.
 # A client that is only fetched has no folder.
 [ -d "$folder" ] || folder=
-sources=$(find scripts/foreign.sh ${folder:+"$folder"} \( -name node_modules -o -name target -o -name __pycache__ -o -name venv \) -prune \
+sources=$(find scripts/foreign.sh .python-version ${folder:+"$folder"} \( -name node_modules -o -name target -o -name __pycache__ -o -name venv \) -prune \
   -o -type f -print | LC_ALL=C sort)
 name=$(xargs cat <<<"$sources" | sha256sum | cut -c1-16)
 out=$cache/foreign-$client-$name

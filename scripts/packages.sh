@@ -9,7 +9,7 @@ trap 'exit 130' INT
 cd "$(dirname "$0")/.."
 programs=$1
 
-cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}/tools/packages-1
+cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}/tools/packages-python-$(cat .python-version)
 if ! [ -e "$cache/done" ]; then
   echo "packages: fetching what validates a bill of materials, into $cache" >&2
   rm -rf "$cache"

@@ -6,8 +6,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
-# The emulator that Microsoft makes; it wants Node 20 or newer.
-azurite=3.37.0
+# The emulator that Microsoft makes.
+azurite=3.38.0
 say() { echo "stores: $*" >&2; }
 go=$(scripts/setup.sh oracle)
 

@@ -15,7 +15,7 @@ cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
 case $name in
   jars | kafka) inputs=("$sources/$name/pom.xml") ;;
   java) inputs=("$sources"/jars/pom.xml "$sources"/java/*) ;;
-  kazoo) inputs=("$sources/kazoo/requirements.txt") ;;
+  kazoo) inputs=("$sources/kazoo/requirements.txt" .python-version) ;;
   go) inputs=("$sources"/go/*) ;;
   *) echo "zookeeper: unknown program $name" >&2; exit 2 ;;
 esac
@@ -51,7 +51,7 @@ if ! [ -e "$out/complete" ]; then
       ;;
     kazoo)
       python3 -m venv "$out/python"
-      "$out/python/bin/pip" -q --disable-pip-version-check install -r "${inputs[@]}"
+      "$out/python/bin/pip" -q --disable-pip-version-check install -r "${inputs[0]}"
       write_launcher "'$out/python/bin/python'"
       ;;
     go) CGO_ENABLED=0 "$(scripts/setup.sh oracle)" build -C "$sources/go" -trimpath -o "$out/run" ;;

@@ -1,5 +1,6 @@
 // Makes a paused process look as if its machine had been suspended. Its monotonic clock misses one second for each
 // byte of the file `suspended`.
+#define _DEFAULT_SOURCE
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <time.h>
