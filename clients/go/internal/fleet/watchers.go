@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"maps"
 
 	conclave "github.com/conclave-dev/conclave/clients/go"
 )
@@ -21,9 +22,7 @@ func followChanges() {
 	go func() {
 		known := map[string]conclave.Instance{}
 		for changes, err := range conclave.WatchServiceChanges(context.Background(), connect(*endpoints), deployedService) {
-			for id, instance := range must(changes, err).Updated {
-				known[id] = instance
-			}
+			maps.Copy(known, must(changes, err).Updated)
 			for _, id := range changes.Removed {
 				delete(known, id)
 			}
