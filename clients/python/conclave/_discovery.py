@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from ._client import Client, core_of
 from ._record import Instance
 from ._roster import Roster
-from ._watch import T, Watch
+from ._watch import Watch
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ def watch_service_changes(client: Client, service: str) -> Watch[ServiceChanges]
     return _ChangesWatch(client, service)
 
 
-class _ServiceWatch(Watch[T]):
+class _ServiceWatch[T](Watch[T]):
     def __init__(self, client: Client, service: str) -> None:
         prefix, end = core_of(client).children(service)
         self._roster = Roster(prefix)
