@@ -3,7 +3,7 @@
   <parent>
     <groupId>org.springframework.cloud</groupId>
     <artifactId>spring-cloud-starter-parent</artifactId>
-    <version>2025.0.3</version>
+    <version>2025.0.0</version>
     <relativePath/>
   </parent>
   <groupId>conclave.tests</groupId>
