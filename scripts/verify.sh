@@ -61,7 +61,7 @@ use_programs_of() {
   export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
 }
 
-program() { grep -m 1 -E "/(debug/$1|deps/$1-[0-9a-f]+)$" <<<"$programs"; }
+program() { grep -m 1 -E "/(debug/$1|out/$1-[0-9a-f]+)$" <<<"$programs"; }
 
 prove_quick() {
   use_programs_of quick

@@ -1,5 +1,5 @@
 //! TLS settings from PEM files.
-#![allow(deprecated, reason = "applications may resolve a later rustls 0.23, which deprecates `default_provider`")]
+#![allow(deprecated, reason = "rustls deprecates its provider for ring from 0.23.48 on")]
 
 use std::{fmt::Display, fs, path::Path, sync::Arc};
 

@@ -109,7 +109,6 @@ const NOT_READY_LOG_INTERVAL: Duration = Duration::from_secs(5);
 const USAGE_EXIT_CODE: u8 = 2;
 
 /// Runs the program.
-#[must_use]
 pub fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1).peekable();
     match arguments.peek().map(String::as_str) {

@@ -167,7 +167,8 @@ impl Connection {
     /// Fails if no SETTINGS frame arrives.
     pub fn max_concurrent_streams(&mut self) -> Result<Option<u32>> {
         let settings = self.until(SETTINGS)?.payload;
-        let found = settings.chunks_exact(6).find(|setting| setting[..2] == MAX_CONCURRENT_STREAMS.to_be_bytes());
+        let found =
+            settings.as_chunks::<6>().0.iter().find(|setting| setting[..2] == MAX_CONCURRENT_STREAMS.to_be_bytes());
         found.map(|setting| Ok(u32::from_be_bytes(setting[2..].try_into()?))).transpose()
     }
 }

@@ -56,3 +56,8 @@ pub mod stores;
 pub mod workspace_copy;
 pub mod writers;
 pub mod zookeeper;
+
+// Cargo.toml lists these only for the features that they enable.
+use goldenscript as _;
+use hyper_rustls as _;
+use tonic_health as _;

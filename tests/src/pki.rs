@@ -19,7 +19,6 @@ use rcgen::{
 };
 use rustls::{
     ClientConfig, ClientConnection, StreamOwned,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
     sign::{CertifiedKey, SingleCertAndKey},
 };
@@ -187,7 +186,7 @@ pub(crate) fn client_config_with(cert: Option<&Issued>) -> Result<ClientConfig> 
     if let Some(issued) = cert {
         let chain = CertificateDer::pem_file_iter(&issued.certificate)?.collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_file(&issued.key)?;
-        let pair = CertifiedKey::from_der(chain, key, &ring::default_provider())?;
+        let pair = CertifiedKey::from_der(chain, key, &conclave_net::tls::crypto_provider())?;
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(pair));
     }
     Ok(config)

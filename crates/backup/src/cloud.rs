@@ -69,7 +69,7 @@ impl Bucket {
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Arc<dyn ObjectStore>, BackupError> {
         // Two dependencies need a default crypto provider when several are compiled in.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = conclave_net::tls::crypto_provider().install_default();
 
         let prefix = self.cloud.variable_prefix();
         let variables = Variables::new(prefix, environment);

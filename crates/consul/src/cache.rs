@@ -22,7 +22,6 @@ use crate::{
 };
 
 const CAPACITY_BYTES: u64 = 16 << 20;
-const EXPECTED_ENTRIES: usize = 1024;
 /// Fewer entries than this are not searched for outdated ones.
 const MIN_SWEPT_ENTRIES: usize = 64;
 
@@ -66,7 +65,7 @@ pub(crate) struct ReplyCache {
 
 impl ReplyCache {
     pub(crate) fn new(memory: Budget) -> Self {
-        let entries = Cache::with_weighter(EXPECTED_ENTRIES, CAPACITY_BYTES, BySize).into();
+        let entries = Cache::with_weighter(CAPACITY_BYTES, BySize).into();
         Self { entries, sweep_at: MIN_SWEPT_ENTRIES.into(), memory }
     }
 

@@ -104,7 +104,7 @@ impl HttpClient {
 /// Starts an HTTP/1.1 client that uses no proxy, like every other request.
 pub(crate) fn http_builder(tls: Option<ClientConfig>) -> reqwest::ClientBuilder {
     // Fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = conclave_net::tls::crypto_provider().install_default();
     let builder = reqwest::Client::builder().no_proxy();
     let Some(mut tls) = tls else { return builder };
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];

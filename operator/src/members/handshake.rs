@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use rustls::{
     ClientConfig, RootCertStore,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 use tokio::{
@@ -43,7 +42,7 @@ fn client_config(credentials: &Credentials) -> Option<ClientConfig> {
     let mut trusted = RootCertStore::empty();
     trusted.add_parsable_certificates(certificates(&credentials.trusted));
 
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(conclave_net::tls::crypto_provider()));
     let builder = builder.with_safe_default_protocol_versions().ok()?.with_root_certificates(trusted);
     builder.with_client_auth_cert(certificates(&credentials.certificate), key).ok()
 }

@@ -6,7 +6,6 @@ use k8s_openapi::api::core::v1::Secret;
 use rustls::{
     ClientConfig, ClientConnection, Error, RootCertStore, ServerConfig, ServerConnection,
     client::verify_server_name,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
     server::{ParsedCertificate, WebPkiClientVerifier},
     time_provider::TimeProvider,
@@ -37,7 +36,7 @@ fn trusted(secret: &Secret) -> RootCertStore {
 
 /// Checks that both sides accept each other when the client connects to `host`.
 pub(crate) fn handshake(now_s: u64, client: &Secret, server: &Secret, host: &str) -> Result<(), Error> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(conclave_net::tls::crypto_provider());
     let client = ClientConfig::builder_with_details(Arc::clone(&provider), Arc::new(Clock(now_s)))
         .with_safe_default_protocol_versions()?
         .with_root_certificates(trusted(client))

@@ -17,8 +17,6 @@ use super::{caller::CallerKey, calls::HighestRevision};
 
 /// Cache lifetime: as long as a follower may lag unnoticed.
 const MAX_AGE: Duration = Duration::from_millis(500);
-/// The cache size of etcd's proxy.
-const EXPECTED_ENTRIES: usize = 2_048;
 const MAX_BYTES: u64 = 64 << 20;
 
 /// Maximum writes tracked within the cache lifetime. Beyond this, all keys count as written.
@@ -82,7 +80,7 @@ pub(super) struct ResponseCache {
 
 impl Default for ResponseCache {
     fn default() -> Self {
-        let cache = RefCell::new(Cache::with_weighter(EXPECTED_ENTRIES, MAX_BYTES, Size));
+        let cache = RefCell::new(Cache::with_weighter(MAX_BYTES, Size));
         Self { cache, writes: RefCell::default(), hits: Cell::new(0), misses: Cell::new(0) }
     }
 }

@@ -224,7 +224,7 @@ impl Script {
             20 => Call::RoleDelete(pb::AuthRoleDeleteRequest { role }),
             21..28 => {
                 let perm = Permission { perm_type: self.0.random_range(0..3), key, range_end };
-                let perm = Some(perm).filter(|_| self.0.random_bool(0.95));
+                let perm = self.0.random_bool(0.95).then_some(perm);
                 Call::Permit(pb::AuthRoleGrantPermissionRequest { name: role, perm })
             }
             _ => Call::Forbid(pb::AuthRoleRevokePermissionRequest { role, key, range_end }),

@@ -16,13 +16,11 @@ use rustix::process::Signal;
 /// A generous timeout for each wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Cargo builds examples beside the tests.
+/// Cargo puts the examples into the profile's directory, somewhere above this test program.
 pub(super) fn example(name: &str) -> Result<PathBuf> {
     let test = std::env::current_exe()?;
-    let program =
-        test.parent().and_then(|deps| deps.parent()).context("no target directory")?.join("examples").join(name);
-    ensure!(program.exists(), "{} is missing: cargo build -p conclave-client --examples", program.display());
-    Ok(program)
+    let program = test.ancestors().map(|directory| directory.join("examples").join(name)).find(|path| path.is_file());
+    program.with_context(|| format!("the example {name} is missing: cargo build -p conclave-client --examples"))
 }
 
 /// A running example, killed on drop.

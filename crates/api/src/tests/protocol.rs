@@ -144,7 +144,7 @@ fn status_codes_round_trip() {
         assert_eq!(code as usize, number);
         let (mut headers, status) = (HeaderMap::new(), Status::new(code, "why"));
         status.write(&mut headers);
-        assert_eq!(Status::read(&headers), Some(status).filter(|_| code != Code::Ok));
+        assert_eq!(Status::read(&headers), (code != Code::Ok).then_some(status));
     }
 }
 

@@ -26,7 +26,7 @@ fn self_signed(params: &CertificateParams) -> (Certificate, KeyPair) {
 
 /// Answers one request with status 404, and returns its URL.
 fn serve((certificate, key): &(Certificate, KeyPair)) -> String {
-    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(conclave_net::tls::crypto_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

@@ -57,5 +57,6 @@ pub use self::{
     self_signed::make as make_self_signed,
     server::{HandshakeError, Server},
     stream::Stream,
+    suites::crypto_provider,
 };
 pub use options::{AllowedNames, TlsFlags, TlsVersions};

@@ -54,10 +54,16 @@ pub(super) fn versions(flags: &TlsFlags) -> Vec<&'static SupportedProtocolVersio
     }
 }
 
+/// Returns the cryptography behind every TLS connection of the programs.
+#[expect(deprecated, reason = "ring lacks post-quantum key exchange, but it is the one crypto library that we link")]
+pub fn crypto_provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
 /// Returns a crypto provider with the configured suites.
 pub(super) fn provider(flags: &TlsFlags) -> Result<Arc<CryptoProvider>, TlsError> {
     let mut provider =
-        CryptoProvider { signature_verification_algorithms: super::algorithms::SUPPORTED, ..ring::default_provider() };
+        CryptoProvider { signature_verification_algorithms: super::algorithms::SUPPORTED, ..crypto_provider() };
     if flags.cipher_suites.is_empty() {
         return Ok(Arc::new(provider));
     }

@@ -11,7 +11,7 @@ const LETTERS: u8 = 3;
 pub fn permissions(input: &[u8]) {
     let mut permissions = PermittedRanges::default();
     let mut given = Vec::new();
-    for range in input.chunks_exact(3).take(64) {
+    for range in input.as_chunks::<3>().0.iter().take(64) {
         let (key, end) = (key(range[0]), range_end(range[1]));
         // Empty ranges are never granted, and the per-key model does not apply to them.
         if !end.is_empty() && end != [0] && key >= end {

@@ -318,7 +318,7 @@ pub(super) fn read_block(bytes: &Bytes, at: u64) -> Result<Block, InvalidSnapsho
     }
     let mut counts = [0; Family::ALL.len()];
     let (listed, &digest) = body.split_last_chunk().ok_or(InvalidSnapshot::Block(at))?;
-    for (count, bytes) in counts.iter_mut().zip(listed.chunks_exact(size_of::<u64>())) {
+    for (count, bytes) in counts.iter_mut().zip(listed.as_chunks::<{ size_of::<u64>() }>().0) {
         *count = u64_at(bytes, 0);
     }
     Ok(Block::End { counts, digest })

@@ -7,7 +7,7 @@ use super::interval::{Interval, IntervalMap};
 /// Every three bytes give a range to insert or remove, and a key to look up.
 pub fn watched(input: &[u8]) {
     let (mut map, mut list) = (IntervalMap::default(), Vec::new());
-    for step in input.chunks_exact(3).take(256) {
+    for step in input.as_chunks::<3>().0.iter().take(256) {
         let range = Interval { from: key(step[0]), to: (step[1] % 4 > 0).then(|| key(step[1] / 4)) };
         match list.iter().position(|one| *one == range) {
             Some(at) => assert_eq!(map.remove(&range), Some(list.remove(at))),

@@ -50,8 +50,7 @@ struct State {
 
 impl AuthCache {
     pub(super) fn new() -> Self {
-        let expected_entries = MAX_BYTES / 1024;
-        let entries = Cache::with_weighter(expected_entries, MAX_BYTES as u64, Weight);
+        let entries = Cache::with_weighter(MAX_BYTES as u64, Weight);
         Self(Mutex::new(State { entries, changed_by: 0 }))
     }
 

@@ -56,7 +56,7 @@ struct State {
 
 impl CountCache {
     pub(super) fn new() -> Self {
-        let counts = Cache::with_weighter(MAX_BYTES / OVERHEAD, MAX_BYTES as u64, Weight);
+        let counts = Cache::with_weighter(MAX_BYTES as u64, Weight);
         Self(Mutex::new(State { counts, first_batch: 0, floor: Revision::NEVER }))
     }
 

@@ -29,8 +29,6 @@ use super::{Batch, Family, seek_cache::SeekCache};
 
 /// Per-entry overhead in bytes: two allocations, a slot and its links.
 const OVERHEAD: usize = 128;
-/// Used only to estimate how many entries the cache will hold.
-const TYPICAL_ENTRY_BYTES: usize = 512;
 /// The seek cache gets the total size divided by this. By default, that fits the `count` family's buckets for two
 /// million keys. Every family has a seek cache of this size, but only `count` fills its cache.
 const SEEK_CACHE_DIVISOR: usize = 8;
@@ -75,9 +73,7 @@ impl ValueCache {
         let seek_bytes = bytes / SEEK_CACHE_DIVISOR;
         let value_bytes = bytes - seek_bytes;
         Self {
-            values: CACHED.map(|_| {
-                Mutex::new(Cache::with_weighter(value_bytes / TYPICAL_ENTRY_BYTES, value_bytes as u64, Weight))
-            }),
+            values: CACHED.map(|_| Mutex::new(Cache::with_weighter(value_bytes as u64, Weight))),
             seeks: Mutex::new(SeekCaches { families: Family::STORED.map(|_| SeekCache::new(seek_bytes)), batches: 0 }),
             written: AtomicU64::new(0),
         }

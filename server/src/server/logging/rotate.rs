@@ -210,7 +210,7 @@ mod tests {
         let mut log = RotatingFile::open(&path, rotation).expect("opened");
         let line = |letter: u8| vec![letter; 700 << 10];
         log.write(&line(b'a')).expect("written");
-        for letter in [b'b', b'c'] {
+        for letter in *b"bc" {
             // Names have millisecond resolution, so wait to avoid a collision.
             let before = log.rotated_path();
             until(|| log.rotated_path() != before);

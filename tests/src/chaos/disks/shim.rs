@@ -5,13 +5,13 @@ use std::{
     ffi::{OsStr, OsString},
     sync::{Arc, Mutex, MutexGuard},
     thread,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
-    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
+    Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
+    ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
 };
 
 use super::{
@@ -103,38 +103,30 @@ impl Filesystem for Shim {
         reply.attr(NOT_CACHED, &self.state().attributes(inode.0));
     }
 
-    fn setattr(
-        &self,
-        _: &Request,
-        inode: INodeNo,
-        mode: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
-        _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
-        _: bool,
-        reply: ReplyAttr,
-    ) {
+    fn setattr(&self, _: &Request, inode: INodeNo, changes: SetAttr, _: Option<FileHandle>, _: bool, reply: ReplyAttr) {
         let mut state = self.state();
         let node = state.medium.node(inode.0);
-        node.mode = mode.map_or(node.mode, permissions);
-        node.resize(size.unwrap_or(node.length()));
+        node.mode = changes.mode.map_or(node.mode, |mode| mode.bits());
+        node.resize(changes.size.unwrap_or(node.length()));
         reply.attr(NOT_CACHED, &state.attributes(inode.0));
     }
 
-    fn mkdir(&self, _: &Request, dir: INodeNo, name: &OsStr, mode: u32, _: u32, _: Owner, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _: &Request,
+        dir: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        _: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let mut state = self.state();
         if state.is_full() {
             return reply.error(Errno::ENOSPC);
         }
-        let inode = state.medium.make(dir.0, name, true, permissions(mode));
+        let inode = state.medium.make(dir.0, name, true, mode.bits());
         reply.entry(NOT_CACHED, &state.attributes(inode), Generation(0));
     }
 
@@ -143,15 +135,16 @@ impl Filesystem for Shim {
         _: &Request,
         dir: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
-        _: i32,
+        mode: Mode,
+        _: Mode,
+        _: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let mut state = self.state();
-        let inode = state.medium.make(dir.0, name, false, permissions(mode));
+        let inode = state.medium.make(dir.0, name, false, mode.bits());
         reply.created(NOT_CACHED, &state.attributes(inode), Generation(0), FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
 
@@ -243,7 +236,7 @@ impl Filesystem for Shim {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let mut state = self.state();
@@ -251,7 +244,7 @@ impl Filesystem for Shim {
             return reply.error(Errno::ENOSPC);
         }
         // The other modes that members use keep the size and only affect space past the end.
-        if mode == 0 {
+        if mode.is_empty() {
             let node = state.medium.node(inode.0);
             node.resize(node.length().max(offset + length));
         }
@@ -300,8 +293,4 @@ impl Filesystem for Shim {
         let free = if self.state().is_full() { 0 } else { BLOCKS };
         reply.statfs(BLOCKS, free, free, BLOCKS, free, BLOCK, 255, BLOCK);
     }
-}
-
-fn permissions(mode: u32) -> u16 {
-    (mode & 0o7777) as u16
 }

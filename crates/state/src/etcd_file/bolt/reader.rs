@@ -224,7 +224,8 @@ impl<R: ReadAt> Reader<R> {
 
         // The element headers follow the page's header.
         let elements = self.read_part(node, HEADER_BYTES, count * HEADER_BYTES)?;
-        for (at, mut element) in (HEADER_BYTES..).step_by(HEADER_BYTES).zip(elements.chunks_exact(HEADER_BYTES)) {
+        for (at, element) in (HEADER_BYTES..).step_by(HEADER_BYTES).zip(elements.as_chunks::<HEADER_BYTES>().0) {
+            let mut element = element.as_slice();
             if kind == BRANCH {
                 let child = self.read_node((&element[CHILD_PAGE_OFFSET..]).get_u64_le(), &mut walk.pages_left)?;
                 self.walk_node(&child, depth + 1, walk)?;

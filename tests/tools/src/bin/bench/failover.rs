@@ -73,7 +73,7 @@ async fn gap(cluster: &mut Cluster, leader: usize) -> Result<f64> {
 async fn probe(survivors: Vec<Client>, acks: Acks) {
     let mut every = tokio::time::interval(PROBE_INTERVAL);
     let mut in_progress = tokio::task::JoinSet::new();
-    for n in 0_u64.. {
+    for n in 0..u64::MAX {
         every.tick().await;
         while in_progress.try_join_next().is_some() {}
         let (mut client, acks) = (survivors[n as usize % survivors.len()].clone(), Arc::clone(&acks));
