@@ -52,7 +52,7 @@ mkdir -p "$LAB_STATE/images"
 tests/lab/pause.sh "$LAB_STATE/images/pause.tar"
 tests/lab/example.sh "$LAB_STATE/images/example.tar" docker.io/lab/example:1 "$programs/conclavectl" "$peers"/{etcd,etcdctl}
 # It has the name of the examples' image, so that they run unchanged.
-tests/lab/example.sh "$LAB_STATE/images/python.tar" docker.io/library/python:3.13-alpine
+tests/lab/example.sh "$LAB_STATE/images/python.tar" docker.io/library/python:3.15-alpine
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 scripts/image.sh "$LAB_STATE/images/conclave.tar" "ghcr.io/conclave-dev/conclave:$version" "$programs"
 arguments=$*

@@ -13,7 +13,7 @@ spec:
       terminationGracePeriodSeconds: 3
       containers:
         - name: api
-          image: python:3.13-alpine
+          image: python:3.15-alpine
           command: [python3, -m, http.server, "8080"]
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}

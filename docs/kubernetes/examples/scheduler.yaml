@@ -18,7 +18,7 @@ spec:
           volumeMounts: [{name: tools, mountPath: /conclave}]
       containers:
         - name: scheduler
-          image: python:3.13-alpine
+          image: python:3.15-alpine
           command: [/conclave/conclavectl, lock, "scheduler-$(POD_NAMESPACE)", "--ready-url=http://0.0.0.0:8081", --]
           args:
             - python3

@@ -31,7 +31,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: web
-          image: python:3.13-alpine
+          image: python:3.15-alpine
           command: [/conclave/conclavectl, lock, "web-leader-$(POD_NAMESPACE)", "--ready-url=http://0.0.0.0:8081", --, # +
                     /conclave/conclavectl, service, register, "web-$(POD_NAMESPACE)", ":8080", --check=/, --interval=2s, --] # +
           args: [python3, -m, http.server, "--bind=$(POD_IP)", "8080"]
