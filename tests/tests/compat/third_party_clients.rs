@@ -54,11 +54,16 @@ fn servers(certs: &TestCerts) -> Result<[Server; 2]> {
     Ok([server(Kind::Etcd)?, server(Kind::Conclave)?])
 }
 
-fn assert_same_results(program: &Path) -> Result<()> {
+/// Returns the host at which `client` reaches a server with TLS. Node.js refuses an IP address as a TLS server name.
+fn host_for(client: &str) -> &'static str {
+    if client == "node" { "localhost" } else { "127.0.0.1" }
+}
+
+fn assert_same_results(program: &Path, client: &str) -> Result<()> {
     let certs = TestCerts::new()?;
     let visit = |server: &Server| -> Result<String> {
         let mut command = Command::new(program);
-        command.args([server.client.ip().to_string(), server.client.port().to_string()]);
+        command.args([host_for(client), &server.client.port().to_string()]);
         command.args([&certs.ca.file, &certs.good.certificate, &certs.good.key]).args(["alice", "wonder"]);
         let ended = run_to_end(command)?;
         ensure!(ended.status.success(), "{}: {ended:#?}\n{}", server.kind.name(), server.log());
@@ -77,12 +82,12 @@ fn assert_same_results(program: &Path) -> Result<()> {
 
 #[test]
 fn the_go_client_sees_no_difference() -> Result<()> {
-    assert_same_results(&peers()?.join("visit"))
+    assert_same_results(&peers()?.join("visit"), "go")
 }
 
 #[test]
 fn the_python_client_sees_no_difference() -> Result<()> {
-    foreign("python")?.map_or(Ok(()), |program| assert_same_results(&program))
+    foreign("python")?.map_or(Ok(()), |program| assert_same_results(&program, "python"))
 }
 
 #[test]
@@ -103,12 +108,12 @@ fn etcd3gw_receives_large_watch_responses() -> Result<()> {
 
 #[test]
 fn the_node_client_sees_no_difference() -> Result<()> {
-    foreign("node")?.map_or(Ok(()), |program| assert_same_results(&program))
+    foreign("node")?.map_or(Ok(()), |program| assert_same_results(&program, "node"))
 }
 
 #[test]
 fn the_rust_client_sees_no_difference() -> Result<()> {
-    foreign("rust")?.map_or(Ok(()), |program| assert_same_results(&program))
+    foreign("rust")?.map_or(Ok(()), |program| assert_same_results(&program, "rust"))
 }
 
 /// Checks that the guide links to a language's files, and contains their output.
@@ -124,7 +129,9 @@ fn guide(language: &str, files: [&str; 4]) -> Result<()> {
         let server = secure(kind, certs.flags("", &certs.good, true))?;
         for file in &files[1..] {
             let mut command = Command::new(&program);
-            command.arg(file).env("ETCDCTL_ENDPOINTS", format!("https://{}", server.client));
+            command
+                .arg(file)
+                .env("ETCDCTL_ENDPOINTS", format!("https://{}:{}", host_for(language), server.client.port()));
             command.env("ETCDCTL_CACERT", &certs.ca.file);
             command.env("ETCDCTL_CERT", &certs.good.certificate).env("ETCDCTL_KEY", &certs.good.key);
             let ended = run_to_end(command)?;
