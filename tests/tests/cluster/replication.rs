@@ -127,14 +127,14 @@ async fn a_first_start_with_the_bootstrap_flag_waits_for_all() -> Result<()> {
         .collect::<Result<Vec<_>>>()?;
     // Each member records the other after their handshake.
     eventually("handshake between the two members", async || {
-        for n in 0..2 {
-            ensure!(cluster.members[n].data_dir.join("known-peers").exists(), "member {n}");
+        for (n, member) in cluster.members[..2].iter().enumerate() {
+            ensure!(member.data_dir.join("known-peers").exists(), "member {n}");
         }
         Ok(())
     })
     .await?;
-    for n in 0..2 {
-        assert!(fs::read_to_string(cluster.members[n].data_dir.join("identity"))?.contains("\"initialised\": false"));
+    for member in &cluster.members[..2] {
+        assert!(fs::read_to_string(member.data_dir.join("identity"))?.contains("\"initialised\": false"));
     }
     for child in &mut early {
         let status = child.stop(Duration::from_secs(30))?;

@@ -469,9 +469,9 @@ impl World {
                 world.round();
             }
         }
-        for index in 0..VICTIM {
-            let engine = Engine::from(world.machines[index].engine.clone());
-            let running = world.machines[index].running.as_mut().unwrap();
+        for machine in &mut world.machines[..VICTIM] {
+            let engine = Engine::from(machine.engine.clone());
+            let running = machine.running.as_mut().unwrap();
             let mut dropped = Revision::NEVER;
             let cut = reclaim_history(&engine, 5, &mut dropped);
             engine.flush();
