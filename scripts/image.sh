@@ -15,13 +15,14 @@ trap 'rm -rf "$work"' EXIT
 root=$work/root
 mkdir -p "$root"/{usr/bin,etc/ssl/certs,tmp,var/lib/conclave}
 
+# The image has no ld.so.cache, so a library from elsewhere, such as a newer compiler's, must lie beside glibc too.
+libraries=$(dirname "$(ldd "$folder/conclave" | awk '$1 == "libc.so.6" { print $3 }')")
 for program in "${programs[@]}"; do
   strip -o "$root/usr/bin/$program" "$folder/$program"
-  # Where the program looks for them: the loader by its full path, libraries by their folder.
-  ldd "$folder/$program" | grep -o '/[^ ]*'
-done | sort -u | while read -r library; do
-  mkdir -p "$root$(dirname "$library")"
-  cp --dereference "$library" "$root$library"
+  # The loader is listed by its full path alone.
+  ldd "$folder/$program" | awk -v libraries="$libraries" '$1 ~ /^\// { print $1, $1; next } $2 == "=>" { print $3, libraries "/" $1 }'
+done | sort -u | while read -r from to; do
+  install -D "$from" "$root$to"
 done
 # Applications take this program into their own images, which may have no glibc.
 if [ "$folder/conclavectl" -nt "$folder/conclavectl-static" ]; then

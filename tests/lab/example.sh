@@ -15,6 +15,9 @@ mapfile -t linked < <(find -H "${tools[@]}" "$@" -type f \( -executable -o -name
 mapfile -t libraries < <(ldd "${linked[@]}" 2>/dev/null | grep -oP '(?<=\s)/(usr/)?lib\S+(?= \()' | sort -u)
 tar --create --dereference --exclude={__pycache__,'config-*',test} -C / "${tools[@]#/}" "${libraries[@]#/}" "${modules#/}" |
   tar --extract -C "$work/root"
+# A newer compiler keeps its runtime in a directory that only this machine's ld.so.cache names.
+{ ldd "${linked[@]}" 2>/dev/null || true; } | awk '$1 ~ /^lib(stdc\+\+|gcc_s)\./ { print $3 }' | sort -u |
+  xargs -r cp --dereference --target-directory="$work/root/usr/lib"
 for path; do
   if [ -d "$path" ]; then
     mkdir -p "$work/root/opt"
