@@ -61,3 +61,4 @@ pub mod zookeeper;
 use goldenscript as _;
 use hyper_rustls as _;
 use tonic_health as _;
+use tower_http as _;
