@@ -132,5 +132,8 @@ pub(crate) async fn restore(client: &Client, namespace: &str) -> Result<()> {
             failed.message.contains("holds no backup").then_some(())
         })
         .await?;
+
+    // Its status changes with every attempt to start, and a later part expects an idle operator.
+    empty.clusters.delete(&empty.name, &DeleteParams::default()).await?;
     Ok(())
 }
