@@ -31,6 +31,8 @@ enum Scope {
     Applied,
     /// The member under test can forward a write, and answer it.
     Forwarding,
+    /// The application keeps its role, and with that its watches.
+    Permitted,
     Authenticated,
     Upgraded,
 }
@@ -45,8 +47,9 @@ impl Scope {
                 Self::WithQuorum.includes(situation)
                     && Self::Applied.includes(situation)
                     && situation.role != Role::Leader
-                    && situation.access != Access::Revoked
+                    && Self::Permitted.includes(situation)
             }
+            Self::Permitted => situation.access != Access::Revoked,
             Self::Authenticated => situation.access != Access::Open,
             Self::Upgraded => situation.origin == Origin::Upgraded,
         }
@@ -71,7 +74,7 @@ const ON_ANY_DATA: &[Scenario] = scenarios! {
     members::restart, Always: "A restarted member does not serve older";
     members::clean_stop, Applied: "A member that had applied its whole log";
     members::diagnostics, Always: "A member that cannot catch up";
-    members::lost_leader, Always: "A member that has not heard";
+    members::lost_leader, Permitted: "A member that has not heard";
     members::emptied_members, Always: "A member whose data directory was emptied";
     members::needless_recovery, WithQuorum: "Forced recovery is refused";
     members::rolling_upgrade, Upgraded: "A rolling upgrade loses", "Every release's data", "The previous release's";
