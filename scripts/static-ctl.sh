@@ -20,7 +20,7 @@ build() {
 
   # Cargo does not know the second program. It links again if its own output is missing.
   if [ "$directory/conclavectl" -nt "$directory/conclavectl-static" ]; then
-    find "$directory/build/conclavectl" -samefile "$directory/conclavectl" -delete
+    find "$directory/build" -samefile "$directory/conclavectl" -delete
   fi
   export STATIC_CTL_OUTPUT=$directory/conclavectl-static STATIC_CTL_WRAPPER=${RUSTC_WRAPPER:-env}
   STATIC_CTL_ROLE=compile RUSTC_WRAPPER=$(realpath "$0") exec "$@"
