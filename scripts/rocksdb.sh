@@ -20,7 +20,8 @@ lz4=$lz4/liblz4/lib
 
 # No CPU extensions, so that the binary runs on any processor. RocksDB would use them for CRC-32C, which here covers only its
 # manifest: its write-ahead log is off, and tables use XXH3. The Raft log's checksum selects its instructions at run time.
-flags=(-std=c++20 -O2 -g0 -fPIC -ffunction-sections -fdata-sections -w -include cstdint
+# Only programs link the archive. With -fPIC, GCC would inline no function that a shared library could export.
+flags=(-std=c++20 -O2 -g0 -fPIE -ffunction-sections -fdata-sections -w -include cstdint
   -I"$source_dir/rocksdb/include" -I"$source_dir/rocksdb" -I"$source_dir" -I"$lz4"
   -DLZ4=1 -DNDEBUG=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION
   -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
