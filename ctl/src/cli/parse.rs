@@ -7,13 +7,13 @@ use std::{
 };
 
 use clap::{
-    Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches, Parser,
+    Arg, ArgAction, ArgMatches, Args, Command, CommandFactory, FromArgMatches, Parser,
     builder::OsStr as ClapStr,
     error::{ContextKind, ErrorKind},
     parser::ValueSource,
 };
 
-use super::{Cli, credentials, globals::FlagSource, help, revert, value};
+use super::{Cli, Globals, credentials, globals::FlagSource, help, revert, value};
 use crate::failure::{Failure, code};
 
 /// Environment variable prefixes, in order of precedence.
@@ -38,10 +38,14 @@ pub(crate) fn read(
     warn: &mut dyn FnMut(String),
 ) -> Result<Read, Failure> {
     let line: Vec<_> = line.into_iter().collect();
-    let needed = Cli::command().mut_subcommands(|command| summary_unless_named(command, &line));
-    let command = with_environment(help::grouped(help::concise(complete(needed))), environment);
-    let mut matches = match match_line(&command, &line) {
-        Ok(matches) => matches,
+    let parse = |root| {
+        let command = with_environment(root, environment);
+        match_line(&command, &line).map(|matches| (command, matches))
+    };
+    // Only a help text or an error mentions commands that the line does not name.
+    let parsed = parse(with_go_syntax(named_commands(&line))).or_else(|_| parse(help::grouped(help::concise(tree()))));
+    let (command, mut matches) = match parsed {
+        Ok(parsed) => parsed,
         Err(error) => return explain(&error),
     };
     revert::refuse_repeated_flags(&matches)?;
@@ -81,22 +85,22 @@ fn without_program(command: Command) -> Command {
 
 /// All commands, with flags that behave like Go's.
 pub(crate) fn tree() -> Command {
-    complete(Cli::command())
+    help::with_examples(with_go_syntax(Cli::command()))
 }
 
-fn complete(root: Command) -> Command {
-    help::with_examples(with_go_syntax(root))
-}
-
-/// Reduces a command that no word of `line` could select to its entry in the main help. Preparing the flags of all
-/// commands would take a large part of a short command's time.
-fn summary_unless_named(command: Command, line: &[OsString]) -> Command {
+/// The global flags, and the commands that a word of `line` could select. clap copies those flags into every command,
+/// which for all commands would take a third of a short run's time.
+fn named_commands(line: &[OsString]) -> Command {
     let is_abbreviated = |name: &str| line.iter().any(|word| name.as_bytes().starts_with(word.as_encoded_bytes()));
-    if is_abbreviated(command.get_name()) || command.get_all_aliases().any(is_abbreviated) {
-        return command;
-    }
-    let name: &'static str = command.get_name().to_owned().leak();
-    Command::new(name).about(command.get_about().cloned().unwrap_or_default())
+    let is_named =
+        |command: &Command| is_abbreviated(command.get_name()) || command.get_all_aliases().any(is_abbreviated);
+
+    let mut all = Cli::command();
+    let named = all.get_subcommands_mut().filter(|command| is_named(command)).map(std::mem::take);
+    Globals::augment_args(Command::new("conclavectl"))
+        .infer_subcommands(true)
+        .subcommand_required(true)
+        .subcommands(named)
 }
 
 /// Reads a line of an interactive command, which has no global flags.
@@ -305,6 +309,19 @@ mod tests {
     #[test]
     fn the_command_tree_is_valid() {
         tree().debug_assert();
+    }
+
+    #[test]
+    fn a_line_parses_alike_among_its_named_commands_and_among_all() {
+        let abbreviated = ["l job", "lo job", "h key", "--endpoints=a:1 mem l", "t", "re", "get get", "--debug", ""];
+        for line in include_str!("examples.txt").lines().chain(abbreviated) {
+            let line = words(&format!("conclavectl {line}"));
+            let [named, all] = [with_go_syntax(named_commands(&line)), tree()].map(|root| {
+                let matches = match_line(&root, &line).ok()?;
+                Some(format!("{:?}", Cli::from_arg_matches(&matches).unwrap()))
+            });
+            assert_eq!(named, all, "{line:?}");
+        }
     }
 
     #[test]
