@@ -22,10 +22,12 @@
 use std::{
     error::Error as _,
     future::{pending, ready},
+    marker::PhantomData,
     pin::{Pin, pin},
     time::Duration,
 };
 
+use bytes::Bytes;
 use conclave_proto::conclave::admin::v1::{InfoRequest, InfoResponse};
 use prost::Message;
 use tokio::{
@@ -44,6 +46,7 @@ use tonic_prost::ProstCodec;
 
 use crate::{
     Client,
+    codec::EncodedRequestCodec,
     error::Error,
     failover::{CALL_COPY_DELAY, LastArrival, RecordingChannel},
     router::Link,
@@ -94,7 +97,7 @@ impl Client {
     /// Makes a unary call with the client's default deadline.
     pub(crate) async fn call<T, R>(&self, path: &'static str, repeat: Repeat, message: T) -> Result<R, Error>
     where
-        T: Message + Clone + 'static,
+        T: Message + 'static,
         R: Message + Default + 'static,
     {
         self.call_until(path, repeat, message, Instant::now() + self.options().deadline).await
@@ -108,7 +111,7 @@ impl Client {
         until: Instant,
     ) -> Result<R, Error>
     where
-        T: Message + Clone + 'static,
+        T: Message + 'static,
         R: Message + Default + 'static,
     {
         self.call_noting_retry(path, repeat, message, until, &mut false).await
@@ -125,17 +128,20 @@ impl Client {
         retried: &mut bool,
     ) -> Result<R, Error>
     where
-        T: Message + Clone + 'static,
+        T: Message + 'static,
         R: Message + Default + 'static,
     {
         self.namespace.add_to(&mut message);
+        let encoded = Bytes::from(message.encode_to_vec());
+        drop(message);
+
         let idempotency_key = repeat.new_idempotency_key();
         let mut pause = FIRST_PAUSE;
         let mut has_renewed_token = false;
-        let upload_time = upload_time(message.encoded_len(), until);
+        let upload_time = upload_time(encoded.len(), until);
         loop {
             let link = self.link(until).await?;
-            let request = || self.keyed_request(message.clone(), idempotency_key.as_ref());
+            let request = || self.keyed_request(encoded.clone(), idempotency_key.as_ref());
             let last_arrival = LastArrival::now();
             let send = || begin_unary(last_arrival.recording(link.channel.clone()), path, request());
             let may_copy = async {
@@ -401,6 +407,7 @@ where
     T: Message + 'static,
     R: Message + Default + 'static,
 {
+    let request = request.map(|message| message.encode_to_vec().into());
     begin_unary(LastArrival::now().recording(channel), path, request).await?.finish().await
 }
 
@@ -438,18 +445,14 @@ impl<R> Arriving<R> {
 
 /// Sends one request, and waits until its member responds. A lease renewal is a streaming method, which this uses for a
 /// single exchange.
-async fn begin_unary<T, R>(
+async fn begin_unary<R: Message + Default + 'static>(
     channel: RecordingChannel,
     path: &'static str,
-    request: Request<T>,
-) -> Result<Arriving<R>, Status>
-where
-    T: Message + 'static,
-    R: Message + Default + 'static,
-{
+    request: Request<Bytes>,
+) -> Result<Arriving<R>, Status> {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(usize::MAX);
     grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
-    let codec = ProstCodec::<T, R>::default();
+    let codec = EncodedRequestCodec(PhantomData);
     if path == KEEP_ALIVE {
         // etcd's proxy drops a renewal if its request stream ends before the response.
         let (metadata, extensions, message) = request.into_parts();

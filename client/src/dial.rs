@@ -1,6 +1,7 @@
 //! One connection to one endpoint.
 
 mod activity;
+mod coalesce;
 mod greeting;
 pub(crate) mod lookup;
 
@@ -31,6 +32,7 @@ use tonic::{
 use crate::endpoint::{Address, Encryption, Endpoint};
 pub(crate) use activity::Activity;
 use activity::{Greeting, RecordingSocket};
+use coalesce::CoalescingSocket;
 
 /// The head start of each attempt to connect over the next one.
 pub(crate) const STAGGER: Duration = Duration::from_millis(200);
@@ -155,7 +157,7 @@ trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Socket>>;
+    type Response = TokioIo<CoalescingSocket<Box<dyn Socket>>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, io::Error>> + Send>>;
 
@@ -165,7 +167,7 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, _: Uri) -> Self::Future {
         let connector = self.clone();
-        Box::pin(async move { connector.connect().await.map(TokioIo::new) })
+        Box::pin(async move { connector.connect().await.map(CoalescingSocket::new).map(TokioIo::new) })
     }
 }
 

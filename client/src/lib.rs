@@ -56,6 +56,7 @@ mod cache;
 mod call;
 #[doc(hidden)]
 pub mod clock;
+mod codec;
 pub mod commit;
 mod config;
 mod counter;
