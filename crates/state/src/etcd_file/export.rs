@@ -232,10 +232,13 @@ impl Export {
         }
 
         let mut written = Ok(());
-        let mut value = Vec::new();
+        let (mut key, mut value) = (Vec::new(), Vec::new());
         mvcc::export_history(&self.view, self.position(), &mut |record| {
+            key.clear();
+            value.clear();
+            record.encode_key(&mut key);
             record.encode(&self.view, &mut value);
-            written = file.add(&key_of(record), &value);
+            written = file.add(&key, &value);
             if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         written?;
@@ -264,7 +267,8 @@ impl Export {
         let mut buffer = Vec::new();
         mvcc::export_compacted(&self.view, self.position(), &mut |record| {
             visit(record);
-            sorter.add(key_of(record), || {
+            sorter.add(encode_position(record.revision, record.sub, record.kind()), || {
+                buffer.clear();
                 record.encode(&self.view, &mut buffer);
                 &buffer
             });
@@ -362,11 +366,6 @@ impl Export {
             })
             .collect()
     }
-}
-
-/// Returns the record's key in the file.
-fn key_of(record: Exported<'_>) -> Vec<u8> {
-    encode_position(record.revision, record.sub, record.kind())
 }
 
 /// A writer that hashes the bytes passing through it.

@@ -5,7 +5,7 @@
 use conclave_storage::types::{Revision, Sub};
 use serde::{Deserialize, Serialize};
 
-use crate::mvcc::Kind;
+use crate::mvcc::{Kind, put_position};
 
 /// [`encode_position`] to `mvccpb.KeyValue`.
 pub(super) const KEY: &[u8] = b"key";
@@ -83,10 +83,7 @@ pub(super) const PUT_POSITION_BYTES: usize = 17;
 /// Revision, `_`, sub, and `t` on a deletion.
 pub(super) fn encode_position(revision: Revision, sub: Sub, kind: Kind) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(PUT_POSITION_BYTES + 1);
-    bytes.extend_from_slice(&revision.0.to_be_bytes());
-    bytes.push(b'_');
-    bytes.extend_from_slice(&u64::from(sub.0).to_be_bytes());
-    bytes.extend((kind == Kind::Delete).then_some(b't'));
+    put_position(revision, sub, kind, &mut bytes);
     bytes
 }
 

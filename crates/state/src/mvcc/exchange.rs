@@ -45,10 +45,26 @@ pub struct Exported<'a> {
     new: Option<NewVersion<'a>>,
 }
 
-impl Exported<'_> {
+impl<'a> Exported<'a> {
+    /// `encoded` is a record of `log`.
+    pub(super) fn of_change(revision: Revision, sub: Sub, encoded: &'a [u8]) -> Self {
+        let Record { key, new, .. } = Record::decode(encoded);
+        Self { revision, sub, key, new }
+    }
+
+    pub(super) fn of_version(key: &'a [u8], stored: Stored<'a>) -> Self {
+        let Stored { create, modified: revision, sub, version, lease, value } = stored;
+        Self { revision, sub, key, new: Some(NewVersion { create, version, lease, value }) }
+    }
+
     #[must_use]
     pub fn kind(&self) -> Kind {
         if self.new.is_some() { Kind::Put } else { Kind::Delete }
+    }
+
+    /// Appends the key under which etcd stores the record.
+    pub fn encode_key(&self, out: &mut Vec<u8>) {
+        put_position(self.revision, self.sub, self.kind(), out);
     }
 
     /// The length that [`Self::encode`] produces. This does not read a large value.
@@ -60,10 +76,9 @@ impl Exported<'_> {
         bytes_len(self.key.len()) + numbers_len + bytes_len(value.len())
     }
 
-    /// Replaces `out` with the `KeyValue` that etcd stores. Its bytes must be the same, because HashKV covers them.
+    /// Appends the `KeyValue` that etcd stores. Its bytes must be the same, because HashKV covers them.
     /// Building a `KeyValue` to encode it would copy the key and the value.
     pub fn encode(&self, read: &impl Read, out: &mut Vec<u8>) {
-        out.clear();
         put_bytes(KEY, self.key, out);
         let Some(NewVersion { create, version, lease, value }) = self.new else { return };
         put_number(CREATE_REVISION, create.0, out);
@@ -71,6 +86,16 @@ impl Exported<'_> {
         put_number(VERSION, version, out);
         put_bytes(VALUE, &value.load(read), out);
         put_number(LEASE, lease.0, out);
+    }
+}
+
+/// Appends etcd's form of a position: the revision, `_`, the sub, and `t` for a deletion.
+pub fn put_position(revision: Revision, sub: Sub, kind: Kind, out: &mut Vec<u8>) {
+    out.extend_from_slice(&revision.0.to_be_bytes());
+    out.push(b'_');
+    out.extend_from_slice(&u64::from(sub.0).to_be_bytes());
+    if kind == Kind::Delete {
+        out.push(b't');
     }
 }
 
@@ -103,17 +128,16 @@ pub fn export_compacted(read: &impl Read, at: Position, visit: &mut dyn FnMut(Ex
     let read_revision = ReadRevision::of(at, at.compacted).expect("the compacted revision can be read");
     let all_keys = KeyRange::From(Bytes::from_static(&[0]));
     let mut walked = read_revision.walk(read, &all_keys, &mut |key, stored| {
-        let Stored { create, modified: revision, sub, version, lease, value } = stored;
-        visit(Exported { revision, sub, key, new: Some(NewVersion { create, version, lease, value }) });
+        visit(Exported::of_version(key, stored));
         ControlFlow::Continue(())
     });
 
     // etcd also keeps the deletions of the compacted revision. Skip a key that the same revision created again.
     if walked.is_ok() && feed::has_changes(read, at.compacted) {
         walked = feed::walk(read, at.compacted, at.compacted, &mut |revision, sub, encoded| {
-            let Record { key, new, .. } = Record::decode(encoded);
-            if new.is_none() && existed_at(read, key, revision) == Ok(false) {
-                visit(Exported { revision, sub, key, new });
+            let change = Exported::of_change(revision, sub, encoded);
+            if change.kind() == Kind::Delete && existed_at(read, change.key, revision) == Ok(false) {
+                visit(change);
             }
             ControlFlow::Continue(())
         });
@@ -126,8 +150,7 @@ pub fn export_history(view: &View, at: Position, visit: &mut dyn FnMut(Exported<
     // `Revision::FIRST` is the empty store, and has no changes.
     let first_exported = at.compacted.max(Revision::FIRST).next();
     let walked = feed::sweep(view, first_exported, at.revision, &mut |revision, sub, encoded| {
-        let Record { key, new, .. } = Record::decode(encoded);
-        visit(Exported { revision, sub, key, new })
+        visit(Exported::of_change(revision, sub, encoded))
     });
     walked.unwrap_or_else(|MissingHistory| lost_history(at, at.compacted));
 }

@@ -109,7 +109,7 @@ pub use count::{BucketBuilder, count_all};
 pub use deleted::{deletion_of_key, visit_deleted};
 pub use effort::Effort;
 pub use exchange::{
-    Exported, LogImporter, RecordSink, export_compacted, export_history, import_current, import_indexes,
+    Exported, LogImporter, RecordSink, export_compacted, export_history, import_current, import_indexes, put_position,
 };
 pub use feed::{FeedChunk, Interest, Needs, changes_of, feed, feed_matching};
 pub use hash::{HashKv, hash_compaction, hash_kv, hash_published};
