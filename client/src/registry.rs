@@ -109,7 +109,19 @@ impl Registry {
 
     /// Lists a service's instances in any state, including those that are not managed.
     pub async fn instances(&self, service: &str) -> Result<Vec<ServiceInstance>, Error> {
-        let mut request = pb::ListInstancesRequest { service: service.into(), ..Default::default() };
+        self.list(pb::ListInstancesRequest { service: service.into(), ..Default::default() }).await
+    }
+
+    /// Lists a service's supervised programs that are starting or failing, and so get no traffic.
+    pub async fn absent_instances(&self, service: &str) -> Result<Vec<ServiceInstance>, Error> {
+        let request = pb::ListInstancesRequest { service: service.into(), absent_only: true, ..Default::default() };
+        let mut found = self.list(request).await?;
+        // A member of release 0.6 returns all instances.
+        found.retain(|instance| instance.absence() != Absence::Unspecified);
+        Ok(found)
+    }
+
+    async fn list(&self, mut request: pb::ListInstancesRequest) -> Result<Vec<ServiceInstance>, Error> {
         let mut all = Vec::new();
         loop {
             let page: pb::ListInstancesResponse =

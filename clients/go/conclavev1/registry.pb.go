@@ -1331,7 +1331,9 @@ type ListInstancesRequest struct {
 	// Return only instances with all of these tags.
 	Tags []string `protobuf:"bytes,5,rep,name=tags,proto3" json:"tags,omitempty"`
 	// Return only passing and warning instances.
-	HealthyOnly   bool `protobuf:"varint,6,opt,name=healthy_only,json=healthyOnly,proto3" json:"healthy_only,omitempty"`
+	HealthyOnly bool `protobuf:"varint,6,opt,name=healthy_only,json=healthyOnly,proto3" json:"healthy_only,omitempty"`
+	// Return only supervised programs that are starting or failing. Release 0.6 ignores this.
+	AbsentOnly    bool `protobuf:"varint,7,opt,name=absent_only,json=absentOnly,proto3" json:"absent_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1404,6 +1406,13 @@ func (x *ListInstancesRequest) GetTags() []string {
 func (x *ListInstancesRequest) GetHealthyOnly() bool {
 	if x != nil {
 		return x.HealthyOnly
+	}
+	return false
+}
+
+func (x *ListInstancesRequest) GetAbsentOnly() bool {
+	if x != nil {
+		return x.AbsentOnly
 	}
 	return false
 }
@@ -1584,7 +1593,7 @@ const file_conclave_v1_registry_proto_rawDesc = "" +
 	"\x14ListServicesResponse\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.conclave.v1.ResponseHeaderR\x06header\x127\n" +
 	"\bservices\x18\x02 \x03(\v2\x1b.conclave.v1.ServiceSummaryR\bservices\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xc0\x01\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xe1\x01\n" +
 	"\x14ListInstancesRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x1d\n" +
@@ -1592,7 +1601,9 @@ const file_conclave_v1_registry_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12\"\n" +
 	"\fserializable\x18\x04 \x01(\bR\fserializable\x12\x12\n" +
 	"\x04tags\x18\x05 \x03(\tR\x04tags\x12!\n" +
-	"\fhealthy_only\x18\x06 \x01(\bR\vhealthyOnly\"\xb0\x01\n" +
+	"\fhealthy_only\x18\x06 \x01(\bR\vhealthyOnly\x12\x1f\n" +
+	"\vabsent_only\x18\a \x01(\bR\n" +
+	"absentOnly\"\xb0\x01\n" +
 	"\x15ListInstancesResponse\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.conclave.v1.ResponseHeaderR\x06header\x12:\n" +
 	"\tinstances\x18\x02 \x03(\v2\x1c.conclave.v1.ServiceInstanceR\tinstances\x12&\n" +

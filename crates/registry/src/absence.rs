@@ -41,7 +41,15 @@ impl AbsentInstances {
 
     #[must_use]
     pub fn of(view: &ReadView, catalog: &Catalog, service: &str) -> Self {
-        Self::under(view, catalog, &[ABSENT, &service_prefix(service)].concat())
+        Self::under(view, catalog, &reports_of(service))
+    }
+
+    /// Whether [`Self::of`] may find any. This needs no catalog, which a member may first have to load.
+    #[must_use]
+    pub fn are_reported(view: &ReadView, service: &str) -> bool {
+        let mut is_found = false;
+        store::scan(view, store::prefix_range(&reports_of(service)), 1, &mut |_| is_found = true);
+        is_found
     }
 
     fn under(view: &ReadView, catalog: &Catalog, prefix: &[u8]) -> Self {
@@ -71,6 +79,11 @@ impl AbsentInstances {
         }
         all
     }
+}
+
+/// Returns the prefix of a service's reports.
+fn reports_of(service: &str) -> Vec<u8> {
+    [ABSENT, &service_prefix(service)].concat()
 }
 
 /// The key of a report is escaped like that of a managed instance, so that requests find both by their ID. The instance

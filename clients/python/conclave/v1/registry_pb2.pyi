@@ -261,20 +261,22 @@ class ListServicesResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[_header_pb2.ResponseHeader, _Mapping]] = ..., services: _Optional[_Iterable[_Union[ServiceSummary, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class ListInstancesRequest(_message.Message):
-    __slots__ = ("service", "limit", "page_token", "serializable", "tags", "healthy_only")
+    __slots__ = ("service", "limit", "page_token", "serializable", "tags", "healthy_only", "absent_only")
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     SERIALIZABLE_FIELD_NUMBER: _ClassVar[int]
     TAGS_FIELD_NUMBER: _ClassVar[int]
     HEALTHY_ONLY_FIELD_NUMBER: _ClassVar[int]
+    ABSENT_ONLY_FIELD_NUMBER: _ClassVar[int]
     service: str
     limit: int
     page_token: str
     serializable: bool
     tags: _containers.RepeatedScalarFieldContainer[str]
     healthy_only: bool
-    def __init__(self, service: _Optional[str] = ..., limit: _Optional[int] = ..., page_token: _Optional[str] = ..., serializable: _Optional[bool] = ..., tags: _Optional[_Iterable[str]] = ..., healthy_only: _Optional[bool] = ...) -> None: ...
+    absent_only: bool
+    def __init__(self, service: _Optional[str] = ..., limit: _Optional[int] = ..., page_token: _Optional[str] = ..., serializable: _Optional[bool] = ..., tags: _Optional[_Iterable[str]] = ..., healthy_only: _Optional[bool] = ..., absent_only: _Optional[bool] = ...) -> None: ...
 
 class ListInstancesResponse(_message.Message):
     __slots__ = ("header", "instances", "next_page_token")

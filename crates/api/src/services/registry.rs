@@ -133,11 +133,16 @@ async fn list_instances(
     let consistency = Consistency::serializable_if(request.serializable);
     let view = api.permit_read(metadata, consistency, &permission).await?;
     let reader = reader(api, &view, metadata)?;
+    if request.absent_only && !AbsentInstances::are_reported(&view, &request.service) {
+        let header = Some(api.header(view.position.revision, api.handle.status().term));
+        return Ok(codec::encode(&pb::ListInstancesResponse { header, ..Default::default() }));
+    }
+
     let catalog = api.registry.catalog_at(view.position.revision).await?;
     let header = Some(api.header(Revision(catalog.revision()), api.handle.status().term));
 
     // Instances are sorted by the suffix of their key, and a page token is the suffix of the page's first instance.
-    let mut service = catalog.service(&request.service);
+    let mut service = catalog.service(&request.service).filter(|_| !request.absent_only);
     if !request.healthy_only {
         service = AbsentInstances::of(&view, catalog, &request.service).join(service).pop();
     }

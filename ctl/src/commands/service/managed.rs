@@ -13,7 +13,7 @@ use conclave_registry::NODE_MAINTENANCE_CHECK;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::print_line;
+use super::print_lines;
 use crate::{
     cli::{CheckStatus, InstanceName, ServiceInstance, millis},
     failure::{Failure, code},
@@ -148,9 +148,8 @@ impl From<CheckStatus> for Health {
 }
 
 pub(super) async fn list_services(client: &Client, is_json: bool) -> Result<(), Failure> {
-    for summary in client.registry().services().await? {
-        let ServiceSummary { name, passing, warning, critical, maintenance, starting } = summary;
-        let line = if is_json {
+    let describe = |ServiceSummary { name, passing, warning, critical, maintenance, starting }| {
+        if is_json {
             json!({
                 "name": name, "passing": passing, "warning": warning, "critical": critical, "maintenance": maintenance,
                 "starting": starting,
@@ -161,25 +160,22 @@ pub(super) async fn list_services(client: &Client, is_json: bool) -> Result<(), 
             format!(
                 "{name} passing={passing} warning={warning} critical={critical} maintenance={maintenance}{starting}"
             )
-        };
-        print_line(&line, is_json)?;
-    }
-    Ok(())
+        }
+    };
+    print_lines(client.registry().services().await?.into_iter().map(describe), is_json)
 }
 
 pub(super) async fn show_health(client: &Client, service: &str, is_json: bool) -> Result<(), Failure> {
-    for instance in client.registry().instances(service).await? {
-        let lines = if is_json { vec![as_json(&instance).to_string()] } else { as_lines(&instance) };
-        lines.iter().try_for_each(|line| print_line(line, is_json))?;
-    }
-    Ok(())
+    let instances = client.registry().instances(service).await?;
+    let describe = |instance| if is_json { vec![as_json(instance).to_string()] } else { as_lines(instance) };
+    print_lines(instances.iter().flat_map(describe), is_json)
 }
 
 /// Names the supervised programs that clients do not discover. Standard output has only instances that they do.
 pub(super) async fn warn_of_absent(client: &Client, service: &str) {
     // etcd and a proxy with a namespace have no Registry API, and the listing has succeeded without it.
-    let Ok(Ok(instances)) = timeout(ABSENT_TIMEOUT, client.registry().instances(service)).await else { return };
-    for instance in instances.iter().filter(|instance| instance.absence() != Absence::Unspecified) {
+    let Ok(Ok(instances)) = timeout(ABSENT_TIMEOUT, client.registry().absent_instances(service)).await else { return };
+    for instance in &instances {
         let state = state_name(instance, instance.health());
         let reason = instance.checks.first().map_or("", |check| &check.output);
         warn(escaped(&format!("{} gets no traffic ({state}): {reason}", instance.id)));

@@ -69,9 +69,7 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
         Service::List { service: None } => managed::list_services(&client, is_json).await?,
         Service::List { service: Some(service) } => {
             let discovery = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
-            for instance in instances(&discovery).values() {
-                show("", instance, is_json)?;
-            }
+            print_lines(instances(&discovery).values().map(|instance| describe("", instance, is_json)), is_json)?;
             managed::warn_of_absent(&client, &service).await;
         }
         Service::Watch { service } => {
@@ -221,11 +219,15 @@ fn instances(service: &Discovery) -> BTreeMap<String, DiscoveredInstance> {
     found.into_iter().map(|found| (found.id.clone(), found)).collect()
 }
 
-/// Prints an instance. `sign` is `+`, `-` or `~` for a change, and empty in a listing.
 fn show(sign: &str, instance: &DiscoveredInstance, is_json: bool) -> Result<(), Failure> {
+    print_lines([describe(sign, instance, is_json)], is_json)
+}
+
+/// Returns an instance's line. `sign` is `+`, `-` or `~` for a change, and empty in a listing.
+fn describe(sign: &str, instance: &DiscoveredInstance, is_json: bool) -> String {
     let DiscoveredInstance { id, record } = instance;
     let Record { address, weight, zone, healthy, labels } = record;
-    let line = if is_json {
+    if is_json {
         let change = match sign {
             "+" => "added",
             "-" => "removed",
@@ -244,11 +246,11 @@ fn show(sign: &str, instance: &DiscoveredInstance, is_json: bool) -> Result<(), 
         words.extend((!healthy).then(|| "unhealthy".to_owned()));
         words.extend(labels.iter().map(|(name, value)| format!("{name}={value}")));
         format!("{sign}{}{}", if sign.is_empty() { "" } else { " " }, words.join(" "))
-    };
-    print_line(&line, is_json)
+    }
 }
 
-fn print_line(line: &str, is_json: bool) -> Result<(), Failure> {
-    let line = if is_json { escaped_json(line) } else { escaped(line) };
-    emit(format!("{line}\n").as_bytes())
+/// Prints all lines in one write, because a write for each would take most of a large listing's time.
+fn print_lines(lines: impl IntoIterator<Item = String>, is_json: bool) -> Result<(), Failure> {
+    let escape = if is_json { escaped_json } else { escaped };
+    emit(lines.into_iter().map(|line| escape(&line) + "\n").collect::<String>().as_bytes())
 }

@@ -11,8 +11,9 @@ use conclave_tests::{
     etcdctl::Bare,
     process::{Kind, Options, Server, conclavectl, run_to_end, wait_for_metric},
 };
-use conclave_wire::etcdserverpb::{
-    AlarmRequest, AlarmType, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
+use conclave_wire::{
+    conclave::v1::{ListInstancesRequest, registry_client::RegistryClient},
+    etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction, maintenance_client::MaintenanceClient},
 };
 use rustix::process::{Signal, kill_process};
 use serde_json::json;
@@ -85,6 +86,26 @@ async fn a_starting_or_failing_program_is_shown_but_gets_no_traffic() -> Result<
     kill_process(service.program().await?, Signal::KILL)?;
     assert_eq!(service.exit_code()?, Some(137));
     wait_for_output(&ctl, "service health web", "program critical: HTTP 404").await
+}
+
+#[tokio::test]
+async fn a_list_of_absent_instances_omits_those_that_have_a_record() -> Result<()> {
+    let (server, client, _) = start().await?;
+    let mut registry = RegistryClient::connect(server.url()).await?;
+    let mut absent_ids = async || {
+        let request = ListInstancesRequest { service: "web".into(), absent_only: true, ..Default::default() };
+        let instances = registry.list_instances(request).await?.into_inner().instances;
+        anyhow::Ok(instances.into_iter().map(|instance| instance.id).collect::<Vec<_>>())
+    };
+    let publish = async |address: &str| client.put(format!("web/{address}"), Record::new(address).encode()).await;
+
+    publish("a:1").await?;
+    ensure!(absent_ids().await?.is_empty());
+    client.report_absence("web", &Record::new("b:1"), Absence::Starting, "loading", None).await?;
+    assert_eq!(absent_ids().await?, ["b:1"]);
+    publish("b:1").await?;
+    ensure!(absent_ids().await?.is_empty());
+    Ok(())
 }
 
 #[tokio::test]
