@@ -22,7 +22,7 @@ use conclave_wire::conclave::admin::v1 as pb;
 
 use super::{
     Allowance, PAGE_BYTES, Scope, consul_locks, keys,
-    leases::{self, MAX_EXAMINED_KEYS},
+    leases::{self, MAX_EXAMINED_KEYS, PageKeys},
     lock_clients::{self, LockKeyId},
 };
 use crate::{
@@ -80,8 +80,8 @@ fn read(scope: &Scope, request: &pb::ListLocksRequest) -> (pb::ListLocksResponse
         bytes: 0,
         queue_allowance: Allowance::of_keys(MAX_EXAMINED_QUEUE_KEYS),
     };
-    let next = leases::walk(scope, request.from, |lease, _grant, walk_allowance| {
-        page.add_locks_of(scope, lease, walk_allowance);
+    let next = leases::walk(scope, request.from, |lease, _grant, keys| {
+        page.add_locks_of(scope, lease, keys);
         page.has_room_for_another_lease()
     });
     (pb::ListLocksResponse { next, cut_leases: page.cut_leases, ..response }, page.locks.into_values().collect())
@@ -147,12 +147,12 @@ impl Page {
 
     /// Adds the locks that `lease` holds or waits for. Those beyond [`MAX_LOCKS_PER_LEASE`] or [`MAX_PAGE_BYTES`] are
     /// skipped, because the next page cannot resume within a lease. The lease is then reported as cut.
-    fn add_locks_of(&mut self, scope: &Scope, lease: LeaseId, walk_allowance: &mut Allowance) {
+    fn add_locks_of(&mut self, scope: &Scope, lease: LeaseId, keys: &mut PageKeys<'_>) {
         let lease_suffix = format!("/{:x}", lease.0);
         let mut new_prefixes = BTreeSet::<Bytes>::new();
         let mut has_skipped_locks = false;
         let mut is_readable = true;
-        let has_more_keys = leases::visit_keys(scope, lease, walk_allowance, |key| {
+        let has_more_keys = keys.visit(lease, |key| {
             is_readable &= scope.readable.reach(key).is_some();
             let Some(prefix) = lock_prefix(key, lease_suffix.as_bytes()) else { return };
             // A lease can have several keys in one queue.

@@ -5,11 +5,11 @@
 //! A lease's value consists of varints: the TTL in milliseconds and the log index of the grant (version 1), followed by
 //! the remaining milliseconds if it has a checkpoint (version 2). An attached key's value has no payload (version 1).
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use conclave_storage::{
-    engine::{self, Batch, Family, Key, Read},
+    engine::{self, Batch, Cursor, Family, Key, Read},
     types::{LeaseId, LogIndex},
 };
 use prost::encoding::{decode_varint, encode_varint};
@@ -90,33 +90,20 @@ pub fn keys(read: &impl Read, id: LeaseId) -> Vec<Bytes> {
 
 /// Returns up to `max` keys attached to `leases`, ordered by lease and key, starting at `from` in the first lease.
 /// `leases` must be ascending.
-///
-/// Uses a single cursor, because creating one costs more than reading a lease's keys.
 #[must_use]
 pub fn attached_keys(read: &impl Read, leases: &[LeaseId], from: &[u8], max: usize) -> Vec<(LeaseId, Bytes)> {
     let (Some(first), Some(last)) = (leases.first(), leases.last()) else { return Vec::new() };
-    let from = Key::LeaseKey { lease: *first, key: from }.encode();
-    let to = last.0.checked_add(1).map(|next| Key::LeaseKey { lease: LeaseId(next), key: &[] }.encode());
-    let mut cursor = read.scan(Family::LeaseKeys, &from, to.as_deref());
-
-    // The range may include other leases. Seek past their keys.
-    let mut wanted = leases.iter().copied().peekable();
+    let mut cursor = AttachedKeys::starting_at(read, *first..=*last, from);
     let mut attached = Vec::new();
-    while attached.len() < max && cursor.valid() {
-        let Ok(Key::LeaseKey { lease, key }) = Key::decode(Family::LeaseKeys, cursor.key()) else {
-            engine::fatal("reading the lease key table", format!("invalid key for lease {:x}", first.0))
-        };
-        // Drop the wanted leases that the cursor has passed.
-        while wanted.next_if(|id| *id < lease).is_some() {}
-        match wanted.peek() {
-            None => break,
-            Some(&id) if id > lease => cursor.seek(&Key::LeaseKey { lease: id, key: &[] }.encode()),
-            Some(_) => {
-                attached.push((lease, Bytes::copy_from_slice(key)));
-                cursor.next();
+    let _ = leases.iter().try_for_each(|&id| {
+        cursor.visit(id, &mut |key| {
+            if attached.len() == max {
+                return ControlFlow::Break(());
             }
-        }
-    }
+            attached.push((id, Bytes::copy_from_slice(key)));
+            ControlFlow::Continue(())
+        })
+    });
     attached
 }
 
@@ -162,18 +149,44 @@ pub fn starting_at(read: &impl Read, first: LeaseId) -> impl Iterator<Item = (Le
 
 /// Visits the keys attached to the lease in order, without copying them.
 pub fn visit_keys(read: &impl Read, id: LeaseId, visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> ControlFlow<()> {
-    let start = |id| Key::LeaseKey { lease: LeaseId(id), key: &[] }.encode();
-    let from = start(id.0);
-    let to = id.0.checked_add(1).map(start);
-    let mut cursor = read.scan(Family::LeaseKeys, &from, to.as_deref());
-    while cursor.valid() {
-        let Ok(Key::LeaseKey { key, .. }) = Key::decode(Family::LeaseKeys, cursor.key()) else {
-            engine::fatal("reading the lease key table", format!("invalid key for lease {:x}", id.0))
-        };
-        visit(key)?;
-        cursor.next();
+    AttachedKeys::of(read, id..=id).visit(id, visit)
+}
+
+/// A cursor over the keys of several leases. Opening one for each lease would cost more than reading its few keys.
+pub struct AttachedKeys<'r>(Cursor<'r>);
+
+impl<'r> AttachedKeys<'r> {
+    pub fn of(read: &'r impl Read, leases: RangeInclusive<LeaseId>) -> Self {
+        Self::starting_at(read, leases, &[])
     }
-    ControlFlow::Continue(())
+
+    /// Leaves out the first lease's keys below `key`.
+    fn starting_at(read: &'r impl Read, leases: RangeInclusive<LeaseId>, key: &[u8]) -> Self {
+        let from = Key::LeaseKey { lease: *leases.start(), key }.encode();
+        let to = leases.end().0.checked_add(1).map(|next| Self::start_of(LeaseId(next)));
+        Self(read.scan(Family::LeaseKeys, &from, to.as_deref()))
+    }
+
+    /// As [`visit_keys`]. The IDs of successive calls must ascend.
+    pub fn visit(&mut self, id: LeaseId, visit: &mut dyn FnMut(&[u8]) -> ControlFlow<()>) -> ControlFlow<()> {
+        let Self(cursor) = self;
+        cursor.seek(&Self::start_of(id));
+        while cursor.valid() {
+            let Ok(Key::LeaseKey { lease, key }) = Key::decode(Family::LeaseKeys, cursor.key()) else {
+                engine::fatal("reading the lease key table", format!("invalid key for lease {:x}", id.0))
+            };
+            if lease != id {
+                break;
+            }
+            visit(key)?;
+            cursor.next();
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn start_of(lease: LeaseId) -> Vec<u8> {
+        Key::LeaseKey { lease, key: &[] }.encode()
+    }
 }
 
 fn read_stored(id: LeaseId, value: &[u8]) -> StoredLease {

@@ -1,4 +1,4 @@
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::ControlFlow};
 
 use conclave_storage::{
     engine::{Batch, Engine},
@@ -75,6 +75,19 @@ fn adjacent_leases_keep_separate_keys() {
     assert_eq!(held(&[-1, 0, 2, 5], b"b", 4), several, "the scan skips leases that were not requested");
     assert_eq!(held(&[1, 3, i64::MAX], b"", 99).len(), 7);
     assert_eq!(held(&[], b"", 99), []);
+
+    // A caller may stop within a lease, skip one, or ask for one without keys.
+    let mut attached = table::AttachedKeys::of(&view, LeaseId(i64::MIN)..=LeaseId(i64::MAX));
+    let counts = [(i64::MIN, 2), (0, 9), (1, 9), (i64::MAX, 9)].map(|(id, max)| {
+        let mut count = 0;
+        let _ = attached.visit(LeaseId(id), &mut |_| {
+            count += 1;
+            if count < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+        count
+    });
+    assert_eq!(counts, [2, 0, 3, 4]);
+
     let ids: Vec<i64> = table::all(&view).into_iter().map(|(id, _)| id.0).collect();
     assert_eq!(ids, [i64::MIN, -1, 1, 2, i64::MAX]);
     assert_eq!(table::get(&view, LeaseId(2)), Some(grant_with_ttl(2)));
