@@ -10,6 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rustix::fs::{FileType, fstat};
+
 use super::humanize;
 
 /// Shorter work shows nothing.
@@ -49,13 +51,13 @@ impl Line {
 pub(crate) struct Progress {
     started: Instant,
     last_report: Option<Instant>,
-    is_on_terminal: bool,
+    is_shown: bool,
 }
 
 impl Progress {
     pub(crate) fn new() -> Self {
         let is_on_terminal = io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb");
-        Self { started: Instant::now(), last_report: None, is_on_terminal }
+        Self { started: Instant::now(), last_report: None, is_shown: is_on_terminal && !is_output_piped() }
     }
 
     /// Shows `text` until the first report. That is enough for work that cannot tell how far it is.
@@ -72,7 +74,7 @@ impl Progress {
 
     /// Replaces the line's text. This is cheap enough to call for every key, because `text` rarely runs.
     pub(crate) fn report(&mut self, text: impl FnOnce() -> String) {
-        if !self.is_on_terminal || self.last_report.is_some_and(|last| last.elapsed() < UPDATE_INTERVAL) {
+        if !self.is_shown || self.last_report.is_some_and(|last| last.elapsed() < UPDATE_INTERVAL) {
             return;
         }
         self.last_report = Some(Instant::now());
@@ -98,12 +100,19 @@ impl Drop for Progress {
     }
 }
 
-/// Runs `print` with the line erased. If a pager blocks it, the line stays away from the pager's screen.
+/// Runs `print` with the line erased.
 pub(super) fn hidden<T>(print: impl FnOnce() -> T) -> T {
     // Without a line, release the lock: a blocked stream must not hold up the other one.
     let mut held = Some(line()).filter(|line| line.is_some());
     held.iter_mut().filter_map(|line| line.as_mut()).for_each(Line::erase);
     print()
+}
+
+/// The next program of a pipeline may print to the same terminal, and cannot erase the line first.
+fn is_output_piped() -> bool {
+    // Some shells make their pipes from sockets.
+    fstat(io::stdout())
+        .is_ok_and(|stat| matches!(FileType::from_raw_mode(stat.st_mode), FileType::Fifo | FileType::Socket))
 }
 
 fn line() -> MutexGuard<'static, Option<Line>> {

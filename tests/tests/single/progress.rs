@@ -23,10 +23,16 @@ async fn a_long_command_shows_its_progress_only_on_a_terminal() -> Result<()> {
         Ok(run_async(terminal).await?.stdout)
     };
 
-    let (shown, piped) = tokio::try_join!(on_terminal("snapshot save a"), on_terminal("snapshot save b 2>&1 | cat"))?;
+    let (shown, piped, redirected) = tokio::try_join!(
+        on_terminal("snapshot save a"),
+        on_terminal("snapshot save b | cat"),
+        on_terminal("snapshot save c 2>errors; cat errors")
+    )?;
     let (progress, error) = shown.rsplit_once(ERASE).context("no line was erased")?;
     ensure!(progress.contains("waiting for the snapshot (") && !progress.contains('\n'), "{shown:?}");
     ensure!(error.starts_with("Error: "), "{shown:?}");
-    ensure!(piped.starts_with("Error: ") && !piped.contains('\x1b'), "{piped:?}");
+    for output in [piped, redirected] {
+        ensure!(output.starts_with("Error: ") && !output.contains('\x1b'), "{output:?}");
+    }
     Ok(())
 }
