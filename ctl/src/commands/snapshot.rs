@@ -197,6 +197,10 @@ impl<'a> HashingWriter<'a> {
         self.unsynced += blob.len();
         if self.unsynced >= SYNC_BYTES {
             self.file.sync_data().map_err(to_failure)?;
+            // The synced pages can now be dropped. Reusing them halves the time to write, and spares the cache of a
+            // member on this machine.
+            let synced_bytes = self.unsynced as u64;
+            let _ = fadvise(&*self.file, self.bytes - synced_bytes, NonZero::new(synced_bytes), Advice::DontNeed);
             self.unsynced = 0;
         }
 

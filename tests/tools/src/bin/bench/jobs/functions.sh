@@ -45,7 +45,8 @@ fill_twice() {
 # The word `old` stands for that revision.
 list() { "$CTL" get --prefix bench/ ${1:+"--rev=$(<"$1")"}; }
 
-snapshot() { once "$CTL" snapshot save kept.db; }
+# Only etcdctl leaves the file in the page cache, so both sides read it once.
+snapshot() { once "$CTL" snapshot save kept.db && cksum kept.db; }
 backup() { install -d -m 700 kept && once "$CTL" backup create --to=kept; }
 
 # Runs a command that creates a data directory, starts a server on it, and prints its first read.
