@@ -159,7 +159,7 @@ prove_dependencies() {
 # The Rust libraries break no program by accident. Cargo would allow a break between any two 0.x versions.
 prove_semver() {
   # The previous release, or a later commit that includes all the breaks that the changelog lists.
-  local checker baseline=a755f7b3
+  local checker baseline=190b5ab4
   checker=$(scripts/setup.sh semver)
   # Otherwise each version of each library would compile the same dependencies again.
   CARGO_BUILD_BUILD_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}/semver-build") \
