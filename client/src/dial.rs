@@ -157,7 +157,7 @@ trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<CoalescingSocket<Box<dyn Socket>>>;
+    type Response = TokioIo<Box<dyn Socket>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, io::Error>> + Send>>;
 
@@ -167,7 +167,7 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, _: Uri) -> Self::Future {
         let connector = self.clone();
-        Box::pin(async move { connector.connect().await.map(CoalescingSocket::new).map(TokioIo::new) })
+        Box::pin(async move { connector.connect().await.map(TokioIo::new) })
     }
 }
 
@@ -180,8 +180,9 @@ impl Connector {
         let too_slow = |_| io::Error::other(format!("no connection within {:?}", self.dial_timeout));
         let socket = timeout(self.dial_timeout, self.open_socket(addresses)).await.map_err(too_slow)??;
 
+        // A connection to anything but a member may run on the application's runtime, whose turns can be long.
         let Some(activity) = self.activity else { return Ok(socket) };
-        Ok(Box::new(RecordingSocket { socket, activity, was_full: false }))
+        Ok(Box::new(CoalescingSocket::new(RecordingSocket { socket, activity, was_full: false })))
     }
 
     async fn open_socket(&self, addresses: Vec<SocketAddr>) -> io::Result<Box<dyn Socket>> {

@@ -1,29 +1,32 @@
 //! Sends the frames of a small request in one write.
 //!
 //! hyper flushes a request's headers before another task hands it the body. Each write costs both ends a system call
-//! and a wake-up, so a flush first lets the other tasks that are ready run. It never waits for anything else.
+//! and a wake-up, so a flush first gives a turn to the other tasks that are ready.
 
 use std::{
     io::{self, IoSlice},
     mem,
     pin::Pin,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
-/// A full buffer is written at once, so continuous output cannot postpone its own start.
 const BUFFER_BYTES: usize = 16 << 10;
+/// One turn brings the body, and another the end of the stream. With more, continuous output would postpone its own start.
+const MAX_YIELDS: u8 = 2;
 
 pub(super) struct CoalescingSocket<S> {
     socket: BufWriter<S>,
     /// Bytes were written since the last call to flush.
     has_new_bytes: bool,
+    /// The turns that the current flush has given away.
+    yields: u8,
 }
 
 impl<S: AsyncWrite> CoalescingSocket<S> {
     pub(super) fn new(socket: S) -> Self {
-        Self { socket: BufWriter::with_capacity(BUFFER_BYTES, socket), has_new_bytes: false }
+        Self { socket: BufWriter::with_capacity(BUFFER_BYTES, socket), has_new_bytes: false, yields: 0 }
     }
 }
 
@@ -53,11 +56,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingSocket<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if mem::take(&mut self.has_new_bytes) {
+        if mem::take(&mut self.has_new_bytes) && self.yields < MAX_YIELDS {
+            self.yields += 1;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        Pin::new(&mut self.socket).poll_flush(cx)
+        let outcome = ready!(Pin::new(&mut self.socket).poll_flush(cx));
+        self.yields = 0;
+        Poll::Ready(outcome)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -87,12 +93,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn continuous_output_is_sent_without_a_pause() -> io::Result<()> {
+    async fn continuous_output_waits_for_at_most_two_turns() -> io::Result<()> {
         let mut socket = CoalescingSocket::new(Vec::new());
-        for frames in 1..=100 {
-            socket.write_all(&[7; 1_000]).await?;
+        for written in 1..=100 {
+            socket.write_all(b"x").await?;
             let _ = Pin::new(&mut socket).poll_flush(&mut Context::from_waker(Waker::noop()));
-            assert!(frames * 1_000 - socket.socket.get_ref().len() <= BUFFER_BYTES);
+            assert!(written - socket.socket.get_ref().len() <= 2);
         }
         Ok(())
     }
