@@ -123,7 +123,7 @@ impl Client {
         &self,
         path: &'static str,
         repeat: Repeat,
-        mut message: T,
+        message: T,
         until: Instant,
         retried: &mut bool,
     ) -> Result<R, Error>
@@ -131,10 +131,7 @@ impl Client {
         T: Message + 'static,
         R: Message + Default + 'static,
     {
-        self.namespace.add_to(&mut message);
-        let encoded = Bytes::from(message.encode_to_vec());
-        drop(message);
-
+        let encoded = self.encode_in_namespace(message);
         let idempotency_key = repeat.new_idempotency_key();
         let mut pause = FIRST_PAUSE;
         let mut has_renewed_token = false;
@@ -191,6 +188,11 @@ impl Client {
             }
             pause = (pause * 2).min(MAX_PAUSE);
         }
+    }
+
+    fn encode_in_namespace(&self, mut message: impl Message + 'static) -> Bytes {
+        self.namespace.add_to(&mut message);
+        message.encode_to_vec().into()
     }
 
     /// Runs `attempt` up to `until`. With `finish_downloads`, a response that has begun fails only if it stalls.
