@@ -132,6 +132,31 @@ struct Queue {
     bytes: usize,
 }
 
+impl Queue {
+    fn push(&mut self, part: Part) {
+        self.bytes += size_of::<Part>() + part.len();
+        self.parts.push_back(part);
+    }
+}
+
+/// The chunks of a started message that are not queued yet. They are queued at once if their handler is dropped, as it
+/// is when its access is withdrawn. After a partial message, a client reports a broken stream instead of the status.
+struct UnqueuedChunks<'a> {
+    queue: &'a RefCell<Queue>,
+    waiting: Option<Bytes>,
+    rest: Encoded,
+}
+
+impl Drop for UnqueuedChunks<'_> {
+    fn drop(&mut self) {
+        while let Some(chunk) = self.waiting.take().or_else(|| self.rest.next_chunk()) {
+            if !chunk.is_empty() {
+                self.queue.borrow_mut().push(Part::Chunk(chunk));
+            }
+        }
+    }
+}
+
 /// The output of a stream handler.
 ///
 /// It buffers a few small messages and at most one large chunk. The handler is polled only when HTTP/2 flow control
@@ -176,10 +201,13 @@ impl Outgoing {
     }
 
     /// Continues a message with chunks that carry their own charge.
-    pub(crate) async fn send_chunks(&self, mut chunks: Encoded) {
-        while let Some(chunk) = chunks.next_chunk() {
+    pub(crate) async fn send_chunks(&self, chunks: Encoded) {
+        let mut unqueued = UnqueuedChunks { queue: &self.queue, waiting: None, rest: chunks };
+        while let Some(chunk) = unqueued.rest.next_chunk() {
             if !chunk.is_empty() {
+                unqueued.waiting = Some(chunk.clone());
                 self.push(Part::Chunk(chunk)).await;
+                unqueued.waiting = None;
             }
         }
     }
@@ -197,9 +225,7 @@ impl Outgoing {
         if self.queue.borrow().bytes >= UNCHARGED_BYTES {
             self.flush().await;
         }
-        let mut queue = self.queue.borrow_mut();
-        queue.bytes += size_of::<Part>() + part.len();
-        queue.parts.push_back(part);
+        self.queue.borrow_mut().push(part);
     }
 
     /// Waits until the transport has taken all queued parts. No waker is needed: when the transport asks for another
@@ -286,5 +312,49 @@ impl Running {
             tally.end(self.failure.as_ref().map_or(Ok(()), Err));
         }
         Poll::Ready(self.failure.take().map(Err))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::Cell, task::Waker};
+
+    use super::*;
+
+    #[test]
+    fn an_interrupted_handler_completes_its_message_before_the_status() {
+        let message: Bytes = (0..=250).cycle().take(3 * SLICE_BYTES + 1).collect::<Vec<u8>>().into();
+
+        for interrupted_after in 1..12 {
+            let parts_taken = Rc::new(Cell::new(0));
+            let (seen, sent) = (Rc::clone(&parts_taken), message.clone());
+            let out = Outgoing::new(&Budget::unlimited(), &Backlog::default());
+            let mut responses = Responses::run(None, out, |out| async move {
+                let interruption =
+                    poll_fn(|_| if seen.get() >= interrupted_after { Poll::Ready(()) } else { Poll::Pending });
+                let sending = async {
+                    for _ in 0..10 {
+                        out.send(sent.clone()).await;
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    () = interruption => Err(Status::new(Code::PermissionDenied, "withdrawn")),
+                    () = sending => Ok(()),
+                }
+            });
+
+            let (mut messages, mut received) = (0, Vec::new());
+            loop {
+                match Pin::new(&mut responses).poll_next(&mut Context::from_waker(Waker::noop())) {
+                    Poll::Ready(Some(Ok(Part::Start { .. }))) => messages += 1,
+                    Poll::Ready(Some(Ok(Part::Chunk(chunk)))) => received.extend_from_slice(&chunk),
+                    Poll::Ready(Some(Err(_))) => break,
+                    _ => panic!("the stream did not end with its status"),
+                }
+                parts_taken.set(parts_taken.get() + 1);
+            }
+            assert!(received == message.repeat(messages), "interrupted after {interrupted_after} parts");
+        }
     }
 }
