@@ -59,7 +59,10 @@ fn dns_is_relayed_to_the_port_that_a_member_announces() -> Result<()> {
     drop(agent);
     let _busy = UdpSocket::bind(machine.ports.dns)?;
     let mut agent = machine.start()?;
-    agent.until("cannot serve DNS")?;
+    // The warning goes to stderr, so it may be read before or after the line on stdout that the start waits for.
+    if !agent.log().contains("cannot serve DNS") {
+        agent.until("cannot serve DNS")?;
+    }
     machine.ports.get("catalog/nodes").map(drop)
 }
 
