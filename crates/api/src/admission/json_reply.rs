@@ -2,9 +2,11 @@
 
 use std::io;
 
+use base64::{display::Base64Display, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use conclave_state::memory::{Budget, Charge, Exhausted, Pool, attach};
 use serde::Serialize;
+use serde_json::{Serializer, ser::Formatter};
 
 use super::Admitted;
 use crate::{Status, policy::budget::UNKNOWN_REPLY_BYTES};
@@ -34,9 +36,9 @@ impl JsonReply {
         Ok((reply.bytes.into_boxed_slice().into(), reply.charge))
     }
 
-    /// Appends a value, whose map keys must be strings.
+    /// Appends a value, whose map keys must be strings. A byte string is written in base64.
     pub fn encode(&mut self, value: &impl Serialize) {
-        let encoded = serde_json::to_writer(&mut *self, value);
+        let encoded = value.serialize(&mut Serializer::with_formatter(&mut *self, BytesAsBase64));
         debug_assert!(encoded.is_ok() || self.exhausted.is_some(), "{encoded:?}");
     }
 
@@ -68,6 +70,15 @@ impl io::Write for JsonReply {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// If base64 were serialized as text, the encoder would search it for characters to escape, and it has none.
+struct BytesAsBase64;
+
+impl Formatter for BytesAsBase64 {
+    fn write_byte_array<W: ?Sized + io::Write>(&mut self, writer: &mut W, bytes: &[u8]) -> io::Result<()> {
+        write!(writer, "\"{}\"", Base64Display::new(bytes, &STANDARD))
     }
 }
 

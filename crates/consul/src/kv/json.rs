@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 
-use base64::{display::Base64Display, engine::general_purpose::STANDARD};
 use conclave_registry::consul_records::Entry;
 use serde::{Serialize, Serializer};
 
@@ -33,10 +32,11 @@ impl<'a> EntryJson<'a> {
     }
 }
 
+/// [`JsonReply`](conclave_api::JsonReply) does the encoding.
 struct Base64<'a>(&'a [u8]);
 
 impl Serialize for Base64<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&Base64Display::new(self.0, &STANDARD))
+        serializer.serialize_bytes(self.0)
     }
 }

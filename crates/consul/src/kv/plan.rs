@@ -403,7 +403,7 @@ impl<'a> Planner<'a> {
         }
 
         // The key states, which have this transaction's changes, replace the stored entries.
-        let mut entries = read_tree(self.view, prefix.as_bytes(), self.permissions, self.meter);
+        let mut entries = read_tree(self.view, prefix.as_bytes(), self.permissions, self.meter).entries;
         let has_state = |key: &[u8]| str::from_utf8(key).is_ok_and(|key| self.key_states.contains_key(key));
         entries.retain(|entry| !has_state(&entry.key) && !self.is_in_deleted_tree(&entry.key));
         let is_listed = |entry: &Entry| {

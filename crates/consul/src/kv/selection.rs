@@ -89,20 +89,16 @@ impl Selection {
     /// Sessions have no tombstones. Instead, the single row of [`Table::SessionEnded`] is written whenever one ends.
     fn own_index(&self, view: &ReadView, meter: &mut ReadMeter) -> i64 {
         let revision_of = |table: Table, name: &str| table.get(view, name).map(|row| row.mod_revision);
-        let last_deletion_in = |range: KeyRange| {
-            mvcc::last_deletion(&view.view, view.position, &range, MAX_DELETED_KEYS)
-                .map_or(MIN_INDEX, |revision| revision.0)
-        };
         let last_session_end = || revision_of(Table::SessionEnded, "").unwrap_or(MIN_INDEX);
         match self {
             Self::Key { key, .. } => revision_of(Table::Values, key).unwrap_or_else(|| {
-                last_deletion_in(KeyRange::One(Table::Values.key(key)))
+                last_deletion_in(view, &KeyRange::One(Table::Values.key(key)))
                     .max(revision_of(Table::DeletedKeys, key).unwrap_or(0))
                     .max(last_enclosing_deletion(view, key, meter))
             }),
-            Self::Tree { prefix } | Self::Names { prefix, .. } => last_deletion_in(Table::Values.range(prefix))
-                .max(last_put(view, &keys_and_tombstones(prefix), meter))
-                .max(last_enclosing_deletion(view, prefix, meter)),
+            Self::Tree { prefix } | Self::Names { prefix, .. } => {
+                last_put(view, &[Table::Values.range(prefix)], meter).max(last_deletion_under(view, prefix, meter))
+            }
             Self::Session { id } => revision_of(Table::Sessions, id).unwrap_or_else(last_session_end),
             Self::Sessions { .. } => last_put(view, &[Table::Sessions.range("")], meter).max(last_session_end()),
         }
@@ -126,8 +122,13 @@ impl Selection {
                 None
             }
             Self::Tree { prefix } => {
-                let entries = read_tree(view, prefix.as_bytes(), permissions, meter);
-                (!entries.is_empty()).then(|| meter.json(&Array(entries.iter().map(EntryJson::of))))
+                let Tree { entries, last_put } = read_tree(view, prefix.as_bytes(), permissions, meter);
+                if !entries.is_empty() {
+                    // This equals `own_index`, which would scan the keys again.
+                    let index = last_put.max(last_deletion_under(view, prefix, meter));
+                    return Ok(Answer { index, body: Some(meter.json(&Array(entries.iter().map(EntryJson::of)))?) });
+                }
+                None
             }
             Self::Names { prefix, separator } => {
                 let names = read_names(view, prefix.as_bytes(), separator.as_bytes(), permissions, meter);
@@ -157,14 +158,11 @@ fn browse(
     mvcc::browse(&view.view, ranges, &mut |row| if meter.count_key() { visit(row, meter) } else { Browse::Stop });
 }
 
-fn keys_and_tombstones(prefix: &str) -> [KeyRange; 3] {
-    [Table::Values, Table::DeletedKeys, Table::DeletedTrees].map(|table| table.range(prefix))
-}
-
 /// Returns whether a prefix has no more than `limit` keys and tombstones.
 fn has_at_most(view: &ReadView, prefix: &str, limit: usize, meter: &mut ReadMeter) -> bool {
     let mut rows = 0;
-    browse(view, &keys_and_tombstones(prefix), meter, |_, _| {
+    let ranges = [Table::Values, Table::DeletedKeys, Table::DeletedTrees].map(|table| table.range(prefix));
+    browse(view, &ranges, meter, |_, _| {
         rows += 1;
         if rows > limit { Browse::Stop } else { Browse::Next }
     });
@@ -179,6 +177,19 @@ fn last_put(view: &ReadView, ranges: &[KeyRange], meter: &mut ReadMeter) -> i64 
         Browse::Next
     });
     last
+}
+
+/// Returns the revision of the last deletion in `range` that the store's history has, and at least [`MIN_INDEX`].
+fn last_deletion_in(view: &ReadView, range: &KeyRange) -> i64 {
+    mvcc::last_deletion(&view.view, view.position, range, MAX_DELETED_KEYS).map_or(MIN_INDEX, |revision| revision.0)
+}
+
+/// Returns the revision of the last deletion of any kind that concerns a prefix, and at least [`MIN_INDEX`].
+fn last_deletion_under(view: &ReadView, prefix: &str, meter: &mut ReadMeter) -> i64 {
+    let tombstones = [Table::DeletedKeys, Table::DeletedTrees].map(|table| table.range(prefix));
+    last_deletion_in(view, &Table::Values.range(prefix))
+        .max(last_put(view, &tombstones, meter))
+        .max(last_enclosing_deletion(view, prefix, meter))
 }
 
 /// Returns the revision of the last recursive deletion of a prefix of `key`, or 0 if there was none.
@@ -206,12 +217,16 @@ pub(super) fn memory_bytes(entry: &Entry) -> usize {
     2 * size_of::<Entry>() + entry.key.len() + entry.value.len()
 }
 
-pub(super) fn read_tree(
-    view: &ReadView,
-    prefix: &[u8],
-    permissions: &Permissions,
-    meter: &mut ReadMeter,
-) -> Vec<Entry> {
+/// The keys under a prefix.
+#[derive(Default)]
+pub(super) struct Tree {
+    /// Those that the caller may read.
+    pub(super) entries: Vec<Entry>,
+    /// The highest revision among all of them, or 0.
+    last_put: i64,
+}
+
+pub(super) fn read_tree(view: &ReadView, prefix: &[u8], permissions: &Permissions, meter: &mut ReadMeter) -> Tree {
     // Most trees have no flags or locks, which saves two lookups for each key.
     let mut has_records = false;
     mvcc::browse(&view.view, &[Table::Holders.range(prefix), Table::Meta.range(prefix)], &mut |_| {
@@ -219,19 +234,20 @@ pub(super) fn read_tree(
         Browse::Stop
     });
 
-    let mut entries = Vec::new();
+    let mut tree = Tree::default();
     browse(view, &[Table::Values.range(prefix)], meter, |row, meter| {
+        tree.last_put = tree.last_put.max(row.modified.0);
         if permissions.allow_key(Access::Read, Table::Values.name(row.key))
             && let Some(entry) = entry_of(view, row, has_records)
         {
             let fits = meter.hold(memory_bytes(&entry));
             if fits {
-                entries.push(entry);
+                tree.entries.push(entry);
             }
         }
         Browse::Next
     });
-    entries
+    tree
 }
 
 fn entry_of(view: &ReadView, row: KeyInfo<'_>, may_have_records: bool) -> Option<Entry> {

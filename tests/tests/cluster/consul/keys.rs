@@ -145,6 +145,31 @@ async fn a_query_wakes_for_each_change_of_its_keys_and_for_no_other() -> Result<
     Ok(())
 }
 
+/// A client that got a lower index than its next query finds would never block.
+#[tokio::test]
+async fn a_list_with_values_has_the_index_of_its_last_change() -> Result<()> {
+    let member = Member::start().await?;
+    let consul = &member.consul;
+    let tree = "kv/app/?recurse";
+    for key in ["app/a", "app/b", "app/c/d", "app/e", "app/kept"] {
+        consul.put(key, "old")?;
+    }
+
+    for change in ["put", "delete", "delete a tree", "delete with etcd's API"] {
+        let before = consul.call("GET", tree, "")?.index;
+        let mut query = member.block(consul, tree)?;
+        match change {
+            "put" => assert!(consul.put("app/a", "new")?),
+            "delete" => assert!(consul.delete("app/b")?),
+            "delete a tree" => assert!(consul.delete("app/c/?recurse")?),
+            _ => assert_eq!(member.ctl("del /consul/kv/app/e").await?, "1\n"),
+        }
+        assert_eq!(query.receive()?.index, before + 1, "{change}");
+        assert_eq!(consul.call("GET", tree, "")?.ok()?.index, before + 1, "{change}");
+    }
+    Ok(())
+}
+
 /// Spring Cloud blocks on its prefixes in turn, and keeps the first index of those that are empty.
 #[tokio::test]
 async fn a_query_of_an_empty_tree_follows_a_small_parent_directory() -> Result<()> {
