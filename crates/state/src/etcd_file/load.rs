@@ -14,7 +14,7 @@ use conclave_wire::{authpb, conclave::raft::v1::QuotaSet};
 
 use super::{
     Contents, EtcdFile, InvalidFile, ReadAt,
-    bolt::Place,
+    bolt::{Place, ReadAhead},
     import::{Item, buckets, decode_change},
     key_map::KeyMap,
     schema,
@@ -221,11 +221,12 @@ struct Log {
     importer: LogImporter,
     /// Where the file has the latest version so far of each key.
     latest: KeyMap<Place>,
+    read_ahead: ReadAhead,
 }
 
 impl Log {
     fn new(compacted: Revision) -> Self {
-        Self { importer: LogImporter::new(compacted), latest: KeyMap::new() }
+        Self { importer: LogImporter::new(compacted), latest: KeyMap::new(), read_ahead: ReadAhead::default() }
     }
 
     fn add(
@@ -237,7 +238,7 @@ impl Log {
     ) -> Result<(), InvalidFile> {
         let replaced = self.latest.replace(&change.kv.key, (change.kind == Kind::Put).then_some(place));
         let read = |place| {
-            let mut record = file.bolt.read_place(place)?;
+            let mut record = file.bolt.read_place(place, &mut self.read_ahead)?;
             let position = record.split_to(schema::PUT_POSITION_BYTES);
             decode_change(&position, record)
         };

@@ -11,7 +11,7 @@
 mod reader;
 mod writer;
 
-pub(super) use reader::{Place, Reader};
+pub(super) use reader::{Place, ReadAhead, Reader};
 pub(super) use writer::{Size, Writer};
 
 const MAGIC: u32 = 0xED0C_DAED;

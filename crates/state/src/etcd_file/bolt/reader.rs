@@ -14,6 +14,8 @@ use crate::etcd_file::{InvalidFile, ReadAt};
 const MAX_DEPTH: usize = 40;
 /// How much of a node is read at once. This covers the most element headers that a node can have.
 const BUFFERED_BYTES: u64 = 2 << 20;
+/// A record is read again together with the rest of its block of this size, which costs little more.
+const READ_AHEAD_BYTES: u64 = 4 << 10;
 /// Twice the largest request. It keeps a corrupt length from exhausting memory.
 const MAX_ELEMENT_BYTES: usize = 1 << 30;
 /// A page size outside this range counts as damage.
@@ -44,6 +46,13 @@ type PlaceVisitor<'e> = dyn FnMut(Bytes, Bytes, Place) -> Result<(), InvalidFile
 pub(in crate::etcd_file) struct Place {
     offset: u64,
     pub(in crate::etcd_file) bytes: u32,
+}
+
+/// The bytes that [`Reader::read_place`] has read last. Keys that were written together are often replaced together.
+#[derive(Default)]
+pub(in crate::etcd_file) struct ReadAhead {
+    offset: u64,
+    bytes: Bytes,
 }
 
 pub(in crate::etcd_file) struct Reader<R> {
@@ -167,8 +176,13 @@ impl<R: ReadAt> Reader<R> {
     }
 
     /// Reads a key and its value again.
-    pub(in crate::etcd_file) fn read_place(&self, place: Place) -> Result<Bytes, InvalidFile> {
-        bytes_at(&self.source, place.offset, place.bytes.into())
+    pub(in crate::etcd_file) fn read_place(&self, place: Place, ahead: &mut ReadAhead) -> Result<Bytes, InvalidFile> {
+        let (offset, end) = (place.offset, place.offset + u64::from(place.bytes));
+        if offset < ahead.offset || end > ahead.offset + ahead.bytes.len() as u64 {
+            let block_end = end.next_multiple_of(READ_AHEAD_BYTES).min(self.bytes());
+            *ahead = ReadAhead { offset, bytes: bytes_at(&self.source, offset, block_end - offset)? };
+        }
+        Ok(ahead.bytes.slice((offset - ahead.offset) as usize..(end - ahead.offset) as usize))
     }
 
     /// Visits the records of a bucket. Fails if their keys do not ascend.
