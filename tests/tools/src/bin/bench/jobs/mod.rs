@@ -81,7 +81,8 @@ struct Job {
 enum Comparison {
     #[default]
     InTurn,
-    /// Both systems are loaded at the same time, so that a change in the machine's speed hits both.
+    /// Both systems are loaded at the same time, so that a change in the machine's speed hits both. Each sample has
+    /// new servers, because all samples of one pair of processes can favour the same side.
     AtOnce,
     /// The other side's steps run on Conclave too.
     Baseline,
@@ -176,7 +177,8 @@ impl Group {
                 let size = job.size.as_ref().map_or(size, |own| own.both(plan)[index]);
                 let is_thorough = plan.shrink == 1 && (index == 1 || matches!(job.goal, Some(Goal::Growth(_))));
                 let servers = servers.as_ref().map_err(|error| anyhow::anyhow!("no servers: {error:#}"));
-                match servers.and_then(|servers| job.measure(servers, &row.interface, size, is_thorough)) {
+                let start_new = || self.start(size);
+                match servers.and_then(|servers| job.measure(servers, &start_new, &row.interface, size, is_thorough)) {
                     Ok(costs) => row.costs.push(costs),
                     Err(error) => row.failure = Some(format!("{error:#}")),
                 }
@@ -198,7 +200,23 @@ impl Group {
 
 impl Job {
     /// Returns the cost on Conclave, and then that on the other side if there is one.
-    fn measure(&self, servers: &Servers, interface: &str, size: u32, is_thorough: bool) -> Result<Vec<Cost>> {
+    fn measure(
+        &self,
+        servers: &Servers,
+        start_new: &dyn Fn() -> Result<Servers>,
+        interface: &str,
+        size: u32,
+        is_thorough: bool,
+    ) -> Result<Vec<Cost>> {
+        let mut samples = Vec::new();
+        for number in 0..self.samples.filter(|_| is_thorough).unwrap_or(1) {
+            let new = (number > 0 && self.compare == Comparison::AtOnce).then(start_new).transpose()?;
+            samples.push(self.sample(new.as_ref().unwrap_or(servers), interface, size, is_thorough)?);
+        }
+        Ok((0..samples[0].len()).map(|side| median(samples.iter().map(|costs| costs[side]))).collect())
+    }
+
+    fn sample(&self, servers: &Servers, interface: &str, size: u32, is_thorough: bool) -> Result<Vec<Cost>> {
         let other = match self.compare {
             Comparison::InTurn | Comparison::AtOnce => servers.sides.get(1),
             Comparison::Baseline => servers.sides.first(),
@@ -210,14 +228,10 @@ impl Job {
             side.measure(steps, interface, size, is_thorough).with_context(|| format!("on {}", side.name))
         };
 
-        let mut samples = Vec::new();
-        for _ in 0..self.samples.filter(|_| is_thorough).unwrap_or(1) {
-            samples.push(match self.compare {
-                Comparison::AtOnce => in_parallel(&sides, sample, || ())?.0,
-                _ => sides.iter().map(sample).collect::<Result<_>>()?,
-            });
+        match self.compare {
+            Comparison::AtOnce => Ok(in_parallel(&sides, sample, || ())?.0),
+            _ => sides.iter().map(sample).collect(),
         }
-        Ok((0..sides.len()).map(|side| median(samples.iter().map(|costs| costs[side]))).collect())
     }
 }
 
