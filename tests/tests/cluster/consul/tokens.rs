@@ -31,6 +31,20 @@ async fn as_root(member: &Member, line: &str) -> Result<String> {
     member.ctl(&format!("--user=root:pw {line}")).await
 }
 
+/// With a lower index, the client's next query would not block.
+#[tokio::test]
+async fn the_index_of_a_list_covers_the_keys_that_it_hides() -> Result<()> {
+    let member = start().await?;
+    let app = member.consul.with_token(&as_root(&member, "consul token create app --rules=rules.hcl").await?);
+    let root = member.consul.with_token("root:pw");
+    assert!(root.put("app/secret/b", "newest")?);
+
+    let list = app.call("GET", "kv/app/?recurse", "")?.ok()?;
+    assert_eq!(list.index, root.call("GET", "kv/app/secret/b", "")?.index);
+    assert_eq!(list.json()?, json!([app.entry("app/a")?]));
+    Ok(())
+}
+
 #[tokio::test]
 async fn a_token_allows_what_its_rules_allow() -> Result<()> {
     let member = start().await?;
