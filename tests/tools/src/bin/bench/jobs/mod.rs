@@ -81,8 +81,8 @@ struct Job {
 enum Comparison {
     #[default]
     InTurn,
-    /// Both systems are loaded at the same time, so that a change in the machine's speed hits both. Each sample has
-    /// new servers, because all samples of one pair of processes can favour the same side.
+    /// Both systems are loaded at the same time, so that a change in the machine's speed hits both. Each further
+    /// sample has new servers, because all samples of one pair of processes can favour the same side.
     AtOnce,
     /// The other side's steps run on Conclave too.
     Baseline,
@@ -171,13 +171,13 @@ impl Group {
             if !matches!(self.peer, Some(Peer::ZooKeeper)) {
                 running = None;
             }
-            let servers = running.get_or_insert_with(|| self.start(size));
+            let start_new = || self.start(size);
+            let servers = running.get_or_insert_with(start_new);
 
             for (job, row) in rows.iter_mut().filter(|(_, row)| row.failure.is_none()) {
                 let size = job.size.as_ref().map_or(size, |own| own.both(plan)[index]);
                 let is_thorough = plan.shrink == 1 && (index == 1 || matches!(job.goal, Some(Goal::Growth(_))));
                 let servers = servers.as_ref().map_err(|error| anyhow::anyhow!("no servers: {error:#}"));
-                let start_new = || self.start(size);
                 match servers.and_then(|servers| job.measure(servers, &start_new, &row.interface, size, is_thorough)) {
                     Ok(costs) => row.costs.push(costs),
                     Err(error) => row.failure = Some(format!("{error:#}")),
