@@ -1,5 +1,5 @@
 replicas: 5
-version: 0.7.0
+version: 0.8.0
 image: {repository: registry.example.com/conclave, pullPolicy: Always, pullSecrets: [{name: registry}]}
 storage: {size: 20Gi, storageClassName: fast, whenDeleted: Delete, whenScaled: Retain}
 tls: {hosts: [orders.example.com]}

@@ -1,7 +1,7 @@
 replicas: 5
 fullnameOverride: orders
 fromBitnami: true
-image: {tag: 0.7.0-1, pullSecrets: [{name: own}]}
+image: {tag: 0.8.0-1, pullSecrets: [{name: own}]}
 global: {imageRegistry: registry.example.com, imagePullSecrets: [shared], storageClass: fast}
 server: {autoCompaction: 1000000, quotaBytes: 4294967296, extraArgs: [--max-txn-ops=256]}
 discovery: {dns: true, consul: true, plaintext: true, anonymousUser: dns, healthCheckTargets: [10.244.0.0/16]}
