@@ -87,7 +87,8 @@ impl Site {
 #[tokio::test]
 async fn nginx_follows_through_a_rolling_restart_and_bad_pushes_are_undone() -> Result<()> {
     let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
-    let page = fs::read_to_string(root().join("docs/configuration.md"))?;
+    let read = |page: &str| fs::read_to_string(root().join(page));
+    let page = read("docs/configuration.md")? + &read("docs/operations/undo.md")?;
     let site = Site { machine: Machine::new().await?, endpoints: cluster.urls().join(","), page };
     let machine = &site.machine;
     fs::write(machine.path("nginx.conf"), NGINX_CONF.replace("DIR", &machine.dir.path().to_string_lossy()))?;
