@@ -164,7 +164,7 @@ fn dashboard_metrics_are_exported() {
             "etcd_server_quota_backend_bytes 5",
             "etcd_server_version{server_version=\"3.7.1\"} 1",
             "etcd_cluster_version{cluster_version=\"3.7\"} 1",
-            "conclave_feature_level 6",
+            "conclave_feature_level 7",
             "etcd_debugging_mvcc_current_revision 1",
             "grpc_server_started_total{grpc_method=\"m\",grpc_service=\"s\",grpc_type=\"unary\"} 2",
             "etcd_server_healthchecks_total{type=\"readyz\",name=\"linearizable_read\",status=\"success\"} 1",

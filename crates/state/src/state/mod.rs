@@ -121,7 +121,7 @@ pub use txn::{TxnRead, is_read_only, is_serializable, read_txn};
 pub use versions::check_downgrade;
 
 /// The highest feature level this program understands.
-pub const LEVEL: u32 = 6;
+pub const LEVEL: u32 = 7;
 
 /// One committed entry, decoded.
 #[derive(Clone, Debug)]
