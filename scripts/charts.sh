@@ -182,13 +182,13 @@ refuse conclave-cluster "only one of" --set "backup.schedule=0 2 * * *" --set ba
 refuse conclave-cluster "backup.place is needed" --values charts/conclave-cluster/values-production.yaml
 template conclave-cluster charts/conclave-cluster/values-production.yaml --values docs/kubernetes/examples/values.yaml \
   --set backup.place.url=s3://bucket/orders >"$work/log"
-refuse conclave-cluster "too old" --set version=0.4.0
+refuse conclave-cluster "too old" --set version=0.6.0
 logins='zookeeper.enabled=true,server.extraArgs={--zookeeper-require-auth=digest}'
 refuse conclave-cluster "needs TLS" --set "tls.mode=Disabled,$logins"
 refuse conclave "could read all znodes" --set "$logins"
 refuse conclave "could read all znodes" --set zookeeper.enabled=true,zookeeper.saslUsersSecret.name=logins,zookeeper.saslUsersSecret.key=users
 refuse conclave "could read all znodes" --set 'zookeeper.enabled=true,pod.env[0].name=CONCLAVE_ZOOKEEPER_REQUIRE_AUTH,pod.env[0].value=digest'
-refuse conclave "too old" --set image.tag=0.4.0
+refuse conclave "too old" --set image.tag=0.6.0
 refuse conclave "networkPolicy.enabled=true" --set fromBitnami=true
 refuse conclave replicas --set replicas=2
 refuse conclave "needs metrics.serviceMonitor" --set metrics.prometheusRule.enabled=true

@@ -4,7 +4,7 @@
 replicas: 3
 ## @param readReplicas Number of members that do not vote and serve clients through the Service `NAME-read`, up to 8
 readReplicas: 0
-## @param version Server version, 0.5.0 or later, which is also the default image tag. Defaults to the chart's appVersion
+## @param version Server version, 0.7.0 or later, which is also the default image tag. Defaults to the chart's appVersion
 version: ""
 ## @param finalizeVersion Finalize the upgrade to this version once all members run it. This ends the possibility of a rollback
 finalizeVersion: ""

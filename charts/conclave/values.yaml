@@ -10,7 +10,7 @@ allowDowntime: false
 image:
   ## @param image.repository Image name, with its registry
   repository: ghcr.io/conclave-dev/conclave
-  ## @param image.tag Image tag, of version 0.5.0 or later. Defaults to the chart's appVersion
+  ## @param image.tag Image tag, of version 0.7.0 or later. Defaults to the chart's appVersion
   tag: ""
   ## @param image.digest Image digest, which overrides the tag
   digest: ""

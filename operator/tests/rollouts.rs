@@ -67,7 +67,7 @@ fn a_failing_update_stops_at_one_pod_and_is_reverted_without_approval() {
 #[test]
 fn the_previous_release_is_upgraded_in_one_rollout() {
     let desired = |version| observe::desired(&cluster(&json!({ "version": version }))).unwrap().template;
-    let (old, new) = (desired("0.6.0"), desired(env!("CARGO_PKG_VERSION")));
+    let (old, new) = (desired("0.7.0"), desired(env!("CARGO_PKG_VERSION")));
     let mut observed = settled(3);
     observed.pods.values_mut().for_each(|pod| pod.template = old);
     observed.status.working.as_mut().unwrap().template = old;

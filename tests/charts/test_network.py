@@ -122,7 +122,7 @@ class Upgrades(ControlPlane):
         self.refuse("networkPolicy.enabled=true", "--reset-values")
 
     def check_old_members(self) -> None:
-        self.accept("--set=networkPolicy.enabled=true,image.tag=0.4.0", chart=self.previous_chart)
+        self.accept("--set=networkPolicy.enabled=true,image.tag=0.6.0", chart=self.previous_chart)
         self.refuse("too old for a rolling upgrade", "--reset-values")
 
         members = f"/apis/apps/v1/namespaces/{self.namespace}/statefulsets/shop-conclave"

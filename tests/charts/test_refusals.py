@@ -67,8 +67,8 @@ class Refusals(Operated):
         self.assertEqual(result.returncode, 0, result.stderr)
 
     def check_that_an_old_version_gets_no_objects(self) -> None:
-        old = self.create("old", {"version": "0.4.0"})
-        self.until_reported(old, "True VersionTooOld: version 0.4.0", "Stalled")
+        old = self.create("old", {"version": "0.6.0"})
+        self.until_reported(old, "True VersionTooOld: version 0.6.0", "Stalled")
         for kind in ["pods", "persistentvolumeclaims", "services", "secrets"]:
             self.assertEqual(self.call("GET", f"{kind}?labelSelector=conclave.dev/cluster=old")["items"], [])
         self.call("DELETE", old)
@@ -76,7 +76,7 @@ class Refusals(Operated):
     def check_that_logins_need_tls(self) -> None:
         logins = {"zookeeper": {"enabled": True}, "server": {"extraArgs": ["--zookeeper-require-auth=digest"]}}
         with self.assertRaisesRegex(HTTPException, "zookeeper-require-auth needs TLS"):
-            self.create("open", {"version": "0.6.0", "tls": {"mode": "Disabled"}, **logins})
+            self.create("open", {"version": "0.7.0", "tls": {"mode": "Disabled"}, **logins})
 
     def check_that_a_new_user_waits_for_a_decision(self) -> None:
         self.declare("billing")
@@ -109,8 +109,8 @@ class Refusals(Operated):
 
     def check_that_old_working_settings_stop_all_changes(self) -> None:
         member = self.member_uid
-        self.call("PATCH", f"{CLUSTER}/status", {"status": {"workingTemplate": {"version": "0.4.0"}}})
+        self.call("PATCH", f"{CLUSTER}/status", {"status": {"workingTemplate": {"version": "0.6.0"}}})
         self.call("PATCH", CLUSTER, {"spec": {"server": {"logLevel": "debug"}}})
-        self.until_reported(CLUSTER, "True VersionTooOld: version 0.4.0", "Stalled")
+        self.until_reported(CLUSTER, "True VersionTooOld: version 0.6.0", "Stalled")
         self.assertEqual(self.find("pods/orders-0")["metadata"]["uid"], member)
-        self.assertEqual(self.find(CLUSTER)["status"]["workingTemplate"]["version"], "0.4.0")
+        self.assertEqual(self.find(CLUSTER)["status"]["workingTemplate"]["version"], "0.6.0")

@@ -13,7 +13,7 @@ CA = "secrets/orders-authority"
 class Labels(Site):
     def test_every_version_of_a_chart_gives_valid_labels(self) -> None:
         for chart in ["conclave-operator", "conclave-cluster", "conclave-sync"]:
-            for version in ["0.5.0+4fda46fd8c4e", "0.5.0-" + "a." * 40 + "b+1", "0.5.0-a" + "-" * 70]:
+            for version in ["0.8.0+4fda46fd8c4e", "0.8.0-" + "a." * 40 + "b+1", "0.8.0-a" + "-" * 70]:
                 arguments = [str(ROOT / "charts" / chart), f"--version={version}", f"--app-version={version}"]
                 subprocess.run(
                     [os.environ["HELM"], "package", *arguments], cwd=self.root, check=True, capture_output=True

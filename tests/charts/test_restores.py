@@ -31,7 +31,7 @@ class Restores(Operated):
 
     def create(self, spec: Manifest) -> None:
         tls = {"hosts": [self.address("member")]}
-        spec = {"version": "0.6.0", "replicas": 1, "tls": tls, "update": {"minReadySeconds": 0}, **spec}
+        spec = {"version": "0.8.0", "replicas": 1, "tls": tls, "update": {"minReadySeconds": 0}, **spec}
         cluster = {"apiVersion": "conclave.dev/v1alpha1", "kind": "ConclaveCluster", "metadata": {"name": "orders"}}
         self.call("POST", f"{RESOURCES}/conclaveclusters", {**cluster, "spec": spec})
 

@@ -1,8 +1,8 @@
 {{- if eq (mod .Values.replicas 2) 0 }}
 {{- fail (printf "replicas is %v and must be odd: an even number tolerates no more failures" .Values.replicas) }}
 {{- end }}
-{{- if regexMatch "^0[.][0-4][.]" (include "conclave-cluster.version" .) }}
-{{- fail (printf "version %s is too old: the operator runs 0.5.0 and later. Upgrade the cluster with the operator and charts of 0.6.0 first" .Values.version) }}
+{{- if regexMatch "^0[.][0-6][.]" (include "conclave-cluster.version" .) }}
+{{- fail (printf "version %s is too old: the operator runs 0.7.0 and later. Upgrade the cluster with the earlier operators and charts first" .Values.version) }}
 {{- end }}
 {{- /* The API server refuses this too, but `helm template` would not show it. */}}
 {{- $ownSettings := toJson (list (.Values.server).extraArgs (.Values.pod).env) }}

@@ -2110,7 +2110,7 @@ spec:
                 type: object
               version:
                 description: >-
-                  Server version, such as 0.7.0. The oldest that the operator runs is 0.5.0. It
+                  Server version, such as 0.8.0. The oldest that the operator runs is 0.7.0. It
                   is also the default image tag.
                 maxLength: 14
                 pattern: ^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$

@@ -26,7 +26,7 @@
 {{- fail "fromBitnami needs clusterDomain, which is part of the members' URLs" }}
 {{- end }}
 {{- if include "conclave.isTooOld" (include "conclave.image" .) }}
-{{- fail (printf "the image %s is too old for this chart, which needs version 0.5.0 or later. Change or remove image.tag" (include "conclave.image" .)) }}
+{{- fail (printf "the image %s is too old for this chart, which needs version 0.7.0 or later. Change or remove image.tag" (include "conclave.image" .)) }}
 {{- end }}
 {{- include "conclave.checkZooKeeper" . }}
 {{- include "conclave.checkZooKeeperLogins" . }}
@@ -36,7 +36,7 @@
 
 {{- /* Takes an image. Empty unless its tag names a version that current members refuse as a peer. */}}
 {{- define "conclave.isTooOld" -}}
-{{- if regexMatch ":v?0[.][0-4][.][0-9]+[^/]*$" . }}true{{ end }}
+{{- if regexMatch ":v?0[.][0-6][.][0-9]+[^/]*$" . }}true{{ end }}
 {{- end }}
 
 {{- /* Takes the root context and the server's container. Like etcd, the server exits if a flag is also set as a variable. */}}

@@ -9,7 +9,7 @@ pub(super) const FORBIDDEN: u16 = 403;
 pub(super) const UNPROCESSABLE: u16 = 422;
 
 /// The oldest version of the members that this operator runs. It relies on their flags, variables and requests.
-pub(super) const OLDEST_VERSION: &str = "0.5.0";
+pub(super) const OLDEST_VERSION: &str = "0.7.0";
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReconcileError {
@@ -27,8 +27,8 @@ pub(super) enum ReconcileError {
     Invalid(String),
     #[error(
         "version {0} is older than {OLDEST_VERSION}, so this operator leaves the cluster alone; upgrade it with the \
-         operator 0.6.0 first, or take a backup, delete this resource with `storage.whenDeleted: Retain`, and create \
-         it again with a current `version`"
+         earlier operators first, or take a backup, delete this resource with `storage.whenDeleted: Retain`, and \
+         create it again with a current `version`"
     )]
     TooOld(String),
     #[error("there is no other member to join through")]

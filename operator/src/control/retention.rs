@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn a_paused_cluster_can_lose_its_finalizer_but_gains_none() {
         let wants = |paused: bool, policy: &str, finalizers: &[&str]| {
-            let spec = json!({ "version": "0.6.0", "paused": paused, "storage": { "whenDeleted": policy } });
+            let spec = json!({ "version": "0.7.0", "paused": paused, "storage": { "whenDeleted": policy } });
             let mut cluster = ConclaveCluster::new("orders", serde_json::from_value(spec).expect("a valid spec"));
             cluster.finalizers_mut().extend(finalizers.iter().map(ToString::to_string));
             wants_finalizer(&cluster)

@@ -104,7 +104,7 @@ pub struct ClusterSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 0, max = 8))]
     pub read_replicas: i32,
-    /// Server version, such as 0.7.0. The oldest that the operator runs is 0.5.0. It is also the default image tag.
+    /// Server version, such as 0.8.0. The oldest that the operator runs is 0.7.0. It is also the default image tag.
     #[schemars(regex(pattern = r"^[0-9]{1,4}\.[0-9]{1,4}\.[0-9]{1,4}$"), length(max = 14))]
     pub version: String,
     /// Finalizes the upgrade to this version once all members run it. After that, they cannot return to an earlier version.

@@ -8,9 +8,9 @@ use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
 use conclave_storage::types::{ClusterId, LogIndex, MemberId};
 use conclave_wire::conclave::peer::v1 as pb;
 
-/// The lowest feature level that a peer's program must support, which is that of 0.5.0. The level that its cluster has
+/// The lowest feature level that a peer's program must support, which is that of 0.7.0. The level that its cluster has
 /// agreed on, and the one that the store lists for it, may be lower.
-pub const OLDEST_PEER_LEVEL: u32 = 5;
+pub const OLDEST_PEER_LEVEL: u32 = 6;
 
 /// The type of traffic on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -47,10 +47,10 @@ fn each_handshake_mismatch_has_its_own_rejection() {
         None,
         "levels are agreed upon later"
     );
-    assert_eq!(rejection(PeerIdentity { level: 5, ..OTHER }, IS, None), None, "the previous release");
+    assert_eq!(rejection(PeerIdentity { level: 6, ..OTHER }, IS, None), None, "the previous release");
     let table = [
         (PeerIdentity { level: 1, ..OTHER }, IS, None, Rejection::Protocol),
-        (PeerIdentity { level: 4, ..OTHER }, IS, None, Rejection::Protocol),
+        (PeerIdentity { level: 5, ..OTHER }, IS, None, Rejection::Protocol),
         (PeerIdentity { protocol: 0, ..OTHER }, IS, None, Rejection::Protocol),
         (PeerIdentity { protocol: 2, ..OTHER }, IS, None, Rejection::Protocol),
         (PeerIdentity { cluster: ClusterId(0xd), ..OTHER }, IS, None, Rejection::Cluster),
