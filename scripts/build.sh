@@ -12,10 +12,8 @@ build_in() {
   if [[ "$*" == *=conclave-operator* && "$*" == *=conclavectl* ]]; then scripts/static-ctl.sh "$@"; else "${@:2}"; fi
 }
 case ${PROFILE:-release} in
-  dev | quick)
+  dev)
     build_in "$target/debug" cargo build --locked --workspace "${@/#/--bin=}" >&2
-    # Users have target/quick on their PATH. An earlier release may have left its programs there.
-    [ -L "$target/quick" ] || { rm -rf "$target/quick" && ln -s debug "$target/quick"; }
     ;;
   release)
     # Cargo keeps these artifacts apart from those of a plain release build, which optimizes every program at link time.

@@ -52,7 +52,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Refused`] with [`Code::NotFound`] if the registry serves no such records, and with
-    /// [`Code::Unimplemented`] if the server is etcd or older than 0.7.0.
+    /// [`Code::Unimplemented`] if the server is etcd.
     pub async fn report_absence(
         &self,
         service: &str,
@@ -115,10 +115,7 @@ impl Registry {
     /// Lists a service's supervised programs that are starting or failing, and so get no traffic.
     pub async fn absent_instances(&self, service: &str) -> Result<Vec<ServiceInstance>, Error> {
         let request = pb::ListInstancesRequest { service: service.into(), absent_only: true, ..Default::default() };
-        let mut found = self.list(request).await?;
-        // A member of release 0.6 returns all instances.
-        found.retain(|instance| instance.absence() != Absence::Unspecified);
-        Ok(found)
+        self.list(request).await
     }
 
     async fn list(&self, mut request: pb::ListInstancesRequest) -> Result<Vec<ServiceInstance>, Error> {

@@ -82,21 +82,6 @@ fn a_renamed_issuer_keeps_its_previous_name_but_no_withdrawn_key() {
 }
 
 #[test]
-fn the_issuer_states_its_name_once_every_member_can_read_it() {
-    let issuer = Issuer { url: "https://kubernetes".to_owned(), keys: vec![1.into()] };
-    for (version, working, has_name) in
-        [("0.7.0", "0.6.0", true), ("0.10.0", "0.9.0", true), ("0.6.0", "0.5.0", false), ("0.5.0", "0.6.0", false)]
-    {
-        let status = json!({ "status": { "workingTemplate": { "version": working } } });
-        let cluster = stored(&cluster(&json!({ "version": version })), &status);
-
-        let secret = manifest::issuer_secret(&cluster, None, &issuer);
-        let file: Value = serde_json::from_slice(&secret.data.unwrap()["issuers.json"].0).unwrap();
-        assert_eq!(file["issuers"][0]["name"].as_str(), has_name.then_some("https://kubernetes"), "{version}");
-    }
-}
-
-#[test]
 fn a_cluster_mounts_the_keys_or_names_the_setting_that_it_lacks() {
     for (version, certificates, setting) in [
         ("0.5.0", "Required", Some("tls.clientCertificates: Optional")),

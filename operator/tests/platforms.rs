@@ -125,15 +125,6 @@ fn backup_pods_do_not_inherit_labels_that_keep_members_apart() {
 }
 
 #[test]
-fn members_disarm_nospace_unless_the_user_has_set_the_flag() {
-    for (arguments, expected) in [(json!([]), true), (json!(["--auto-disarm-nospace=false"]), false)] {
-        let pod = seed(&with("server", &json!({ "extraArgs": arguments })));
-        // The server exits if a flag is also set as a variable.
-        assert_eq!(json!(pod.spec).to_string().contains("CONCLAVE_AUTO_DISARM_NOSPACE"), expected);
-    }
-}
-
-#[test]
 fn a_backup_pod_prunes_only_its_own_cluster() {
     let mut cluster = with("replicas", &json!(3));
     cluster.status.get_or_insert_default().cluster_id = Some("ab".to_owned());

@@ -33,17 +33,6 @@ class Rendering(Site):
         endpoints = first(manifests, "Settings")["data"]["endpoints"]
         self.assertEqual(endpoints, "http://shop-locks-0.shop-locks-headless.shop.svc:2379")
 
-    def test_members_disarm_nospace_unless_the_values_say_otherwise(self) -> None:
-        on = {"name": "CONCLAVE_AUTO_DISARM_NOSPACE", "value": "true"}
-        off = {**on, "value": "false"}
-        for values, expected in [
-            ({}, [on]),
-            ({"server": {"extraArgs": ["--auto-disarm-nospace=false"]}}, []),
-            ({"pod": {"env": [off]}}, [off]),
-        ]:
-            [server] = first(render(values), "StatefulSet")["spec"]["template"]["spec"]["containers"]
-            self.assertEqual([variable for variable in server["env"] if variable["name"] == on["name"]], expected)
-
     def test_the_members_names_resolve_and_match_the_certificate(self) -> None:
         manifests = render({"tls": {"issuerRef": {"name": "authority"}}})
         members = first(manifests, "StatefulSet")["spec"]

@@ -13,7 +13,6 @@ from synced import IMPORT, Sync, Synced
 
 CHART = ROOT / "charts/conclave-sync"
 ENDPOINTS = {"conclave": {"endpoints": ["http://conclave:2379"]}}
-NAME_LOCK = "conclave-sync/east/lock"
 FIRST, SECOND = "10.1.0.1", "10.1.0.2"
 POD = "10.2.0.1"
 
@@ -134,14 +133,14 @@ class Handovers(Synced):
         self.until_exported("shop", POD)
 
     def test_a_sync_of_the_previous_release_and_a_new_one_take_turns(self) -> None:
-        released = subprocess.check_output([ROOT / "scripts/released.sh", "0.6.0"], text=True).strip()
+        released = subprocess.check_output([ROOT / "scripts/released.sh", "latest"], text=True).strip()
         old = Sync(self, "old", self.kubernetes, self.values())
         old.spec["containers"][0]["command"] = [os.path.join(released, "conclave-operator")]
         old.start()
         self.until_imported("web", FIRST)
 
         new = self.start_sync("new")
-        self.until("the new sync queues", lambda: len(self.records(NAME_LOCK)) == 2 and new.passes("readinessProbe"))
+        self.until("the new sync queues", lambda: new.passes("readinessProbe"))
         self.assert_stays(lambda: (old.leads(), new.leads()), (True, False), seconds=2)
         old.stop()
         self.until("the new sync leads", new.leads)

@@ -75,10 +75,6 @@ spec:
         {{- with .Values.server.extraArgs }}{{ toYaml . | nindent 8 }}{{ end }}
       env:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-        {{- /* This is the default only from 0.7.0, and image.tag may name the release before it. */}}
-        {{- if not (regexMatch "(?i)auto.disarm.nospace" (toJson (list .Values.server.extraArgs $pod.env))) }}
-        - {name: CONCLAVE_AUTO_DISARM_NOSPACE, value: "true"}
-        {{- end }}
         {{- with include "conclave.passwordSource" . }}
         - {name: CONCLAVE_INITIAL_ROOT_PASSWORD, valueFrom: {{ . }}}
         {{- end }}

@@ -1332,7 +1332,7 @@ type ListInstancesRequest struct {
 	Tags []string `protobuf:"bytes,5,rep,name=tags,proto3" json:"tags,omitempty"`
 	// Return only passing and warning instances.
 	HealthyOnly bool `protobuf:"varint,6,opt,name=healthy_only,json=healthyOnly,proto3" json:"healthy_only,omitempty"`
-	// Return only supervised programs that are starting or failing. Release 0.6 ignores this.
+	// Return only supervised programs that are starting or failing.
 	AbsentOnly    bool `protobuf:"varint,7,opt,name=absent_only,json=absentOnly,proto3" json:"absent_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

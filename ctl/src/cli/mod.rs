@@ -209,7 +209,6 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Export(Export),
     /// Start a new cluster from the last surviving member
-    #[command(alias = "re")]
     Recover(Recover),
     /// Manage backups in a directory or an object store
     #[command(subcommand)]
@@ -218,7 +217,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Debug(Debug),
     /// Save endpoints and credentials under a name
-    #[command(subcommand, alias = "con")]
+    #[command(subcommand)]
     Context(Context),
     /// Print the version
     Version,

@@ -23,8 +23,6 @@ pub struct BackupProgress {
     /// Every write up to this time is stored.
     pub current_at: Option<Time>,
     pub restorable: Option<Restorable>,
-    /// Images before 0.6 do not report this.
-    #[serde(default)]
     prune_failed: bool,
 }
 

@@ -16,8 +16,6 @@ use crate::resource::{ClientCertificates, ConclaveCluster};
 const VOLUME: &str = "conclave-issuer";
 const DIRECTORY: &str = "/etc/conclave/oidc";
 const FILE: &str = "issuers.json";
-/// Earlier members reject a file in which an issuer has the field `name`.
-const FIRST_VERSION_WITH_NAMES: &str = "0.6.0";
 
 /// What the API server publishes about the tokens of ServiceAccounts.
 #[derive(Clone, Debug)]
@@ -84,13 +82,7 @@ pub fn issuer_secret(cluster: &ConclaveCluster, existing: Option<&Secret>, issue
     let previous = issuer_urls(existing).into_iter().find(|url| *url != issuer.url);
     let urls = std::iter::once(&issuer.url).chain(&previous);
     let audience = audience(&cluster.name_any(), &cluster.namespace().unwrap_or_default());
-    let entry = |url: &String| {
-        let mut entry = json!({ "url": url, "audience": audience, "keys": issuer.keys });
-        if !cluster.may_run_version_before(FIRST_VERSION_WITH_NAMES) {
-            entry["name"] = json!(url);
-        }
-        entry
-    };
+    let entry = |url: &String| json!({ "url": url, "name": url, "audience": audience, "keys": issuer.keys });
     let issuers: Vec<_> = urls.map(entry).collect();
     let file = ByteString(json!({ "issuers": issuers }).to_string().into_bytes());
 

@@ -242,7 +242,6 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
     mounts.extend(cluster.spec.pod.volume_mounts.iter().cloned().chain(front_ends::mount(cluster)));
 
     let mut env = if Names::of(cluster).has_tls() { conclavectl_environment() } else { Vec::new() };
-    env.extend(auto_disarm_variable(cluster));
     env.extend(cluster.spec.pod.env.iter().cloned());
     if let Start::Recover { lost } = start {
         // With this variable, `conclavectl recover` leaves data alone that it has already converted.
@@ -273,19 +272,6 @@ fn container(cluster: &ConclaveCluster, serial: Serial, start: &Start) -> Contai
         lifecycle: (cluster.spec.discovery.dns && !recovers).then(drain_dns),
         ..Container::default()
     }
-}
-
-/// Lets the cluster leave a NOSPACE alarm by itself, unless the user has set that flag.
-///
-/// That is the server's default only from 0.7.0, and this operator also runs the versions before it. The variable is not
-/// in the template hash, so an upgrade of the operator restarts no member.
-fn auto_disarm_variable(cluster: &ConclaveCluster) -> Option<EnvVar> {
-    const NAME: &str = "CONCLAVE_AUTO_DISARM_NOSPACE";
-
-    let is_flag = |argument: &String| argument.trim_start_matches('-').starts_with("auto-disarm-nospace");
-    let is_set = cluster.spec.server.extra_args.iter().any(is_flag)
-        || cluster.spec.pod.env.iter().any(|variable| variable.name == NAME);
-    (!is_set).then(|| EnvVar { name: NAME.to_owned(), value: Some("true".to_owned()), value_from: None })
 }
 
 fn drain_dns() -> Lifecycle {

@@ -3,9 +3,6 @@
 //! The Pods of one namespace elect a leader, for which no other namespace competes. That leader then queues for the
 //! *name lock*, which all syncs with the installation's name share. Exports need it, because their keys have only that
 //! name. Imports do not.
-//!
-//! A sync of 0.6.0 knows only the name lock, and leads while it holds it. So no term starts while another process of
-//! this namespace is ahead in that queue.
 
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
@@ -155,21 +152,7 @@ impl Candidate {
         }
 
         tracing::warn!("leading, but only importing: {}", self.settings.describe_taken_name());
-        tokio::select! {
-            ended = term.serve() => ended,
-            overtaken = self.fail_once_overtaken(session) => overtaken,
-        }
-    }
-
-    /// While a namesake has exports, this process is not queued. When they end, a sync of 0.6.0 can be faster.
-    async fn fail_once_overtaken(&self, session: &Session) -> Result<Infallible, Error> {
-        loop {
-            sleep(NAME_CHECK_INTERVAL).await;
-            let (ahead, _) = self.ahead_for_name(session).await?;
-            if ahead.iter().any(|candidate| self.is_of_this_namespace(candidate)) {
-                return Err(Error::Fenced);
-            }
-        }
+        term.serve().await
     }
 
     /// Returns the candidates that get the name lock before this process, and whether this process is queued.

@@ -208,7 +208,7 @@ fn response_from_proto(response: pb::JoinAnswer) -> JoinResponse {
         State::Unavailable => JoinResponse::Unavailable,
         State::Taken => JoinResponse::AlreadyClaimed(member),
         State::Unknown => JoinResponse::Unknown(addresses(response.members)),
-        State::Expected | State::Initial => JoinResponse::Expected {
+        State::Expected => JoinResponse::Expected {
             member,
             join_grant: JoinGrant {
                 initial_members: addresses(response.founders),
