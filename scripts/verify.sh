@@ -159,7 +159,7 @@ prove_dependencies() {
 # The Rust libraries break no program by accident. Cargo would allow a break between any two 0.x versions.
 prove_semver() {
   # The previous release, or a later commit that includes all the breaks that the changelog lists.
-  local checker baseline=190b5ab4
+  local checker baseline=be435953
   checker=$(scripts/setup.sh semver)
   # Otherwise each version of each library would compile the same dependencies again.
   CARGO_BUILD_BUILD_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}/semver-build") \
@@ -251,7 +251,7 @@ prove_benchmarks() {
   local arguments failed=0 missed_limits=3
   scripts/setup.sh perf
   use_programs_of benchmarks
-  CONCLAVE_RELEASED_DIR=${CONCLAVE_RELEASED_DIR:-$(scripts/released.sh 0.6.0)}
+  CONCLAVE_RELEASED_DIR=${CONCLAVE_RELEASED_DIR:-$(scripts/released.sh latest)}
   export CONCLAVE_RELEASED_DIR
 
   while read -ra arguments; do

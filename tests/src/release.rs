@@ -22,13 +22,14 @@ pub enum Release {
     V0_4,
     V0_5,
     V0_6,
+    V0_7,
 }
 
 impl Release {
-    pub const ALL: [Self; 7] =
-        [Self::FirstBuild, Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4, Self::V0_5, Self::V0_6];
+    pub const ALL: [Self; 8] =
+        [Self::FirstBuild, Self::V0_1, Self::V0_2, Self::V0_3, Self::V0_4, Self::V0_5, Self::V0_6, Self::V0_7];
     /// The only release whose programs the tests run. Of the others, they use the recorded data.
-    pub const LATEST: Self = Self::V0_6;
+    pub const LATEST: Self = Self::V0_7;
 
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -40,6 +41,7 @@ impl Release {
             Self::V0_4 => "0.4.0",
             Self::V0_5 => "0.5.0",
             Self::V0_6 => "0.6.0",
+            Self::V0_7 => "0.7.0",
         }
     }
 

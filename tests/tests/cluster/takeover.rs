@@ -140,7 +140,7 @@ async fn two_programs_never_work_at_once() -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "long: the previous release waits for a whole TTL"]
+#[ignore = "long: repeats every failure three times"]
 async fn two_programs_never_work_at_once_beside_the_previous_release() -> Result<()> {
     let released = Release::LATEST.programs()?;
     let (old, new) = (released.join("conclavectl"), conclavectl()?);

@@ -1,4 +1,4 @@
-//! The report of a failing program is optional for members, and readable by the previous release's `conclavectl`.
+//! The report of a failing program outlasts an upgrade, and is readable by the previous release's `conclavectl`.
 
 use std::{fs, process::Command};
 
@@ -44,7 +44,6 @@ async fn a_failing_program_gets_no_traffic_during_an_upgrade() -> Result<()> {
     old_ctl_prints("service list web", |out| out.contains("weight=1")).await?;
     fs::remove_file(&health)?;
     old_ctl_prints("get --prefix web/", str::is_empty).await?;
-    ensure!(!fs::read_to_string(&log)?.contains("cannot tell"), "an old member is no reason for a warning");
 
     Origin::Upgraded.upgrade(&mut cluster).await?;
     old_ctl_prints("service health web", |out| out.contains("program critical: HTTP 404")).await?;

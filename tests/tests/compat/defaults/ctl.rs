@@ -148,18 +148,17 @@ async fn a_new_topic_keeps_records_until_each_group_has_committed_them() -> Resu
         assert_eq!(shell.run("ctl topic consume t billing --count=5 | cut -d= -f5 | xargs")?, "4 5 6 7 8");
         shell.run("ctl topic append t k 9")?;
 
-        // A producer that would drop unread records is refused, until the topic allows that.
-        shell.refuse("old topic append t k 10", "use a later library")?;
-        shell.run("ctl topic create t --drop-unread; old topic append t k 10")?;
+        // The previous release shares the topic.
+        shell.run("old topic append t k 10")?;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_topic_with_chosen_limits_or_from_the_previous_release_never_stops_producers() -> Result<()> {
-    for (origin, flags) in [(Origin::New, "--keep-records=9"), (Origin::Upgraded, "")] {
-        let setup = format!("ctl topic create t --partitions=1 {flags}; ctl topic seek t billing 0 0");
-        let shell = Shell::start(origin, &setup).await?;
+async fn a_topic_with_chosen_limits_never_stops_producers() -> Result<()> {
+    for origin in Origin::ALL {
+        let setup = "ctl topic create t --partitions=1 --keep-records=9; ctl topic seek t billing 0 0";
+        let shell = Shell::start(origin, setup).await?;
         shell.run("ctl topic create t --keep-records=4")?;
         shell.run("for n in 1 2 3; do ctl topic append t k $n; old topic append t k $n; done")?;
         assert_eq!(shell.run("ctl topic status t")?, "partition=0 first=2 end=6");

@@ -14,6 +14,7 @@ use conclave_tests::{
     cluster::{Cluster, eventually},
     http1,
     process::{Kind, free_ports},
+    release::Release,
 };
 use conclave_wire::conclave::peer::v1 as pb;
 use prost::Message;
@@ -117,21 +118,27 @@ fn check_refuses_outsiders(cluster: &Cluster, n: usize) -> Result<()> {
 
 #[tokio::test]
 async fn an_outsider_loses_the_peer_port_when_the_protection_begins() -> Result<()> {
-    for origin in Origin::ALL {
+    for is_below_level_6 in [false, true] {
         let mut cluster = plan()?;
         // A silent connection must not end by itself.
         cluster.flags.push("--raft-read-timeout=10m".to_owned());
-        origin.create(&mut cluster).await?;
-        if origin == Origin::Upgraded {
+        if is_below_level_6 {
+            cluster.restore_data_of(Release::V0_6)?;
+            cluster.start_members(&[0, 1, 2])?;
+            cluster.wait_for_feature_level(Release::V0_6.level()).await?;
+            // The recorded root has another password.
+            cluster.run_conclavectl(0, &["user", "delete", "root"])?;
             enable_authentication(&cluster)?;
+        } else {
+            Origin::New.create(&mut cluster).await?;
         }
-        origin.upgrade(&mut cluster).await?;
 
         let (mut connection, refusal) = call_as_outsider(&cluster, 0)?;
         ensure!(refusal == pb::Refusal::None);
-        match origin {
-            Origin::New => enable_authentication(&cluster)?,
-            Origin::Upgraded => finalize(&cluster, &[LOGIN]).await?,
+        if is_below_level_6 {
+            finalize(&cluster, &[LOGIN]).await?;
+        } else {
+            enable_authentication(&cluster)?;
         }
         if let Err(error) = connection.read_to_end(&mut Vec::new()) {
             ensure!(error.kind() == ErrorKind::ConnectionReset, "the connection is still open: {error}");

@@ -201,7 +201,7 @@ async fn fencing_tokens_rise_across_restores_and_recoveries() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_explicit_bump_and_data_below_level_6_keep_exact_revisions() -> Result<()> {
+async fn an_explicit_bump_keeps_exact_revisions() -> Result<()> {
     for origin in Origin::ALL {
         let mut cluster = create(origin, 1, &[]).await?;
         let saved = overwrite(&cluster, 0).await?;
@@ -213,7 +213,7 @@ async fn an_explicit_bump_and_data_below_level_6_keep_exact_revisions() -> Resul
             ensure!(restore(&mut cluster, &command).await? == saved + bump, "{origin:?}, {bump}");
         }
         let by_default = restore(&mut cluster, "snapshot restore file").await?;
-        ensure!((by_default == saved + 1_000_000_000) == (origin == Origin::Upgraded), "{origin:?}: {by_default}");
+        ensure!(by_default > saved + 1_000_000_000, "{origin:?}: {by_default}");
 
         // A crash loses the bump from the store, and the log repeats it.
         cluster.kill(0)?;

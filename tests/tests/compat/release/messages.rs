@@ -7,12 +7,7 @@ use conclave_tests::release::Release;
 use prost_reflect::{DescriptorPool, FieldDescriptor};
 
 /// The definitions and fields that were removed on purpose.
-const REMOVED: [&str; 4] = [
-    "conclave.peer.v1.MayRest",
-    "conclave.peer.v1.Message: Optional conclave.peer.v1.MayRest may_rest = 22 in Some(\"aside\")",
-    "conclave.v1.HoldRequest",
-    "conclave.v1.Session.Hold",
-];
+const REMOVED: [&str; 1] = ["conclave.peer.v1.JoinAnswer.State: STATE_INITIAL = 4"];
 
 /// The fields of each message, the values of each enum and the signature of each method, by full name.
 type Shapes = BTreeMap<String, BTreeSet<String>>;

@@ -27,7 +27,7 @@ use crate::{
     load_program::{Language, LoadProgram, rust_program},
 };
 
-const RELEASE: &str = "0.6.0";
+const RELEASE: &str = "0.7.0";
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(180);
 /// A shorter job is repeated.
 const MIN_SECONDS: f64 = 0.1;
