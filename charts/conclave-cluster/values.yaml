@@ -74,7 +74,7 @@ console: ""
 
 ## @param pod Pod settings: `labels`, `annotations`, `resources`, `nodeSelector`, `affinity`, `tolerations`, `topologySpreadConstraints`, `priorityClassName`, `serviceAccountName`, `securityContext`, `env`, `volumes`, `volumeMounts`, `sidecars`
 pod: {}
-## @param service Service settings: `type`, `labels`, `annotations`, `loadBalancerSourceRanges`, `ipFamilyPolicy`, `ipFamilies`
+## @param service Service settings: `type`, `labels`, `annotations`, `loadBalancerSourceRanges`, `ipFamilyPolicy`, `ipFamilies`. Without TLS, only a `LoadBalancer` with source ranges may be exposed
 service: {}
 
 ## @section Updates and repair
@@ -132,8 +132,8 @@ metrics:
 ## @section Network
 
 networkPolicy:
-  ## @param networkPolicy.enabled Admit only the listed clients, the operator, and backup and test Pods
-  enabled: false
+  ## @param networkPolicy.enabled Admit only the listed clients, the operator, and backup and test Pods. Empty means `true` without TLS, or if the release has a policy
+  enabled: ""
   ## @param networkPolicy.clients [array, default: Pods of the namespace] NetworkPolicy peers that may use the client port and the ports of other protocols
   clients: [{podSelector: {}}]
   ## @param networkPolicy.dnsClients [array, default: Pods of kube-system] Further peers that may send DNS queries

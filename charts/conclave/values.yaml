@@ -66,6 +66,8 @@ auth:
   existingSecret: ""
   ## @param auth.existingSecretPasswordKey Key of the password in that Secret
   existingSecretPasswordKey: password
+  ## @param auth.anonymousUser User for etcd's calls without credentials, while a running release gets its password. The release counts as open meanwhile
+  anonymousUser: ""
   ## @param auth.serviceAccountTokens Accept Pods' tokens that have the audience `SERVICE.NAMESPACE.svc`
   serviceAccountTokens: false
 
@@ -82,7 +84,7 @@ tls:
   requireClientCertificates: false
 
 networkPolicy:
-  ## @param networkPolicy.enabled Admit only the listed clients and this chart's own Pods. Empty means `true` without a password or client certificates
+  ## @param networkPolicy.enabled Admit only the listed clients and this chart's own Pods. Empty means `true`, unless Helm sees that a release with credentials has no policy yet
   enabled: ""
   ## @param networkPolicy.clients [array, default: Pods of the namespace] NetworkPolicy peers that may use any protocol
   clients: [{podSelector: {}}]
@@ -121,8 +123,14 @@ pod:
   env: []
 
 service:
-  ## @param service.type Type of the client Service. `NodePort` and `LoadBalancer` need credentials or `networkPolicy.clients`
+  ## @param service.type Type of the client Service. A `NodePort` needs credentials, and a `LoadBalancer` needs them or source ranges
   type: ClusterIP
+  ## @param service.loadBalancerSourceRanges Networks that may use the load balancer. The policy admits them too, unless `networkPolicy.enabled` is set
+  loadBalancerSourceRanges: []
+  ## @param service.allocateLoadBalancerNodePorts Give the load balancer node ports, which needs credentials. Empty means `false` with source ranges
+  allocateLoadBalancerNodePorts: ""
+  ## @param service.externalTrafficPolicy `Cluster`, or `Local` to keep the callers' addresses. Empty means `Local` with source ranges, or with the default policy under `helm template`
+  externalTrafficPolicy: ""
   ## @param service.annotations Annotations for the client Service
   annotations: {}
 

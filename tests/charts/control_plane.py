@@ -12,7 +12,8 @@ from contextlib import closing
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 
-from pods import TIMEOUT_SECONDS, Manifest, Site
+import yaml
+from pods import ROOT, TIMEOUT_SECONDS, Manifest, Site
 
 TOKEN = "of-the-administrator"
 
@@ -122,12 +123,39 @@ class ControlPlane(Site):
         absolute = path if path.startswith("/") else f"/api/v1/namespaces/{self.namespace}/{path}"
         return dict(json.loads(self._request(method, absolute, body)))
 
+    def install_definitions(self) -> None:
+        """Installs the operator's CRDs, without the operator."""
+        path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+        for definition in yaml.safe_load_all((ROOT / "charts/conclave-operator/files/crds.yaml").read_text()):
+            self.call("POST", path, definition)
+        self.until("the CRDs are served", self._are_crds_served)
+
+    def _are_crds_served(self) -> bool:
+        """The API server first does not know a new kind, and then refuses lists until its cache is filled."""
+        try:
+            for kind in ["clusters", "users", "operations", "backups", "backupschedules"]:
+                self.call("GET", f"/apis/conclave.dev/v1alpha1/conclave{kind}")
+        except HTTPException:
+            return False
+        return True
+
+    def restart_members(self, name: str, *ordinals: int) -> None:
+        """Replaces these Pods of a StatefulSet with ready ones of its current template. No process runs."""
+        members = self.call("GET", f"/apis/apps/v1/namespaces/{self.namespace}/statefulsets/{name}")
+        template = members["spec"]["template"]
+        spec = {**template["spec"], "volumes": [*template["spec"].get("volumes", []), {"name": "data", "emptyDir": {}}]}
+        for pod in (f"{name}-{ordinal}" for ordinal in ordinals):
+            self.call("DELETE", f"pods?fieldSelector=metadata.name={pod}")
+            self.call("POST", "pods", {"metadata": {**template["metadata"], "name": pod}, "spec": spec})
+            self.call("PATCH", f"pods/{pod}/status", {"status": {"conditions": [{"type": "Ready", "status": "True"}]}})
+
     def helm(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [os.environ["HELM"], "--kubeconfig=kubeconfig", f"--namespace={self.namespace}", *arguments]
         return subprocess.run(
             command,
             cwd=self.root,
-            env={"HOME": str(self.root)},
+            # Helm ends soon, so collecting its garbage would only cost time.
+            env={"HOME": str(self.root), "GOGC": "off"},
             capture_output=True,
             text=True,
             timeout=TIMEOUT_SECONDS,

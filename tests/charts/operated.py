@@ -58,15 +58,6 @@ class Operated(ControlPlane):
         ]
         self.operator = Pod(self, "operator", spec).start()
 
-    def _are_crds_served(self) -> bool:
-        """The API server first does not know a new kind, and then refuses lists until its cache is filled."""
-        try:
-            for kind in ["clusters", "users", "operations", "backups", "backupschedules"]:
-                self.call("GET", f"{RESOURCES}/conclave{kind}")
-        except HTTPException:
-            return False
-        return True
-
     def token(self, namespace: str, account: str, *audiences: str) -> str:
         path = f"/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token"
         return str(self.call("POST", path, {"spec": {"audiences": audiences}})["status"]["token"])

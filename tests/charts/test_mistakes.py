@@ -57,6 +57,9 @@ class Mistakes(ControlPlane):
         self.assertIn("back to false", self.accept("image.tag=next,allowDowntime=true"))
         self.refuse("replicas=5", "cannot change replicas")
         self.refuse("fromBitnami=true", "was installed without fromBitnami")
+        self.refuse("storage.size=9Gi", "To grow the volumes")
+        self.refuse("storage.storageClassName=fast", "storage class must stay")
+        self.accept("storage.size=8192Mi,image.tag=next", DRY_RUN)
 
     def check_passwords(self) -> None:
         self.enter_namespace("passwords")

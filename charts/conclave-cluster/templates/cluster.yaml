@@ -9,6 +9,8 @@
 {{- if and (eq .Values.tls.mode "Disabled") (.Values.zookeeper).enabled (regexMatch `"--zookeeper-require-auth=[^"]|"CONCLAVE_ZOOKEEPER_REQUIRE_AUTH"` $ownSettings) }}
 {{- fail "--zookeeper-require-auth needs TLS, or any client of port 2379 could read all znodes. Remove it, or restore a backup into a cluster with TLS" }}
 {{- end }}
+{{- include "conclave-cluster.checkExposure" . }}
+{{- include "conclave-cluster.checkInstalledProtection" . }}
 {{- /* All charts of a release share .Release, so it can record the names that other aliases have taken. */}}
 {{- $name := include "conclave-cluster.name" . }}
 {{- $claim := printf "conclave-cluster/%s" $name }}

@@ -23,7 +23,7 @@ pod:
   labels: {tier: storage}
   annotations: {owner: shop}
   env: [{name: ETCD_LOG_LEVEL, value: warn}]
-service: {type: LoadBalancer, annotations: {owner: shop}}
+service: {type: LoadBalancer, loadBalancerSourceRanges: [192.0.2.0/24], annotations: {owner: shop}}
 metrics:
   serviceMonitor: {enabled: true, labels: {release: prometheus}}
   prometheusRule: {enabled: true, labels: {release: prometheus}, runbooks: runbooks}

@@ -55,7 +55,7 @@
 
 {{- range $argument := concat (rest $container.command) $container.args }}
 {{- $flag := first (splitList "=" $argument) }}
-{{- $prefixes := list (ternary "CONCLAVE" "ETCD" (regexMatch "bootstrap-or-join|dns|consul|zookeeper|registry|health-checks" $flag)) }}
+{{- $prefixes := list (ternary "CONCLAVE" "ETCD" (regexMatch "bootstrap-or-join|anonymous-user|dns|consul|zookeeper|registry|health-checks" $flag)) }}
 {{- $cure := default "The chart sets that flag, so remove the variable from pod.env" (get $cures $flag) }}
 {{- if has $argument $extraArgs }}
 {{- $prefixes = list "CONCLAVE" "ETCD" }}

@@ -52,11 +52,6 @@ labels: {{- merge (include "conclave.labels" $root | fromYaml) (index . 2) | toY
 {{- end }}
 {{- end }}
 
-{{- /* Empty if the client port serves every caller. */}}
-{{- define "conclave.needsCredentials" -}}
-{{- if or (include "conclave.passwordSource" .) .Values.tls.requireClientCertificates }}true{{ end }}
-{{- end }}
-
 {{- define "conclave.scheme" -}}
 {{- if include "conclave.tlsSecret" . }}https{{ else }}http{{ end }}
 {{- end }}

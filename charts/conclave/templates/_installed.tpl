@@ -93,6 +93,27 @@ Helm cannot make a deletion conditional.
 {{- end }}
 {{- end }}
 
+{{- /* Takes a quantity. Kubernetes may store it with another unit than the values have. */}}
+{{- define "conclave.bytes" -}}
+{{- $units := dict "m" 0.001 "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "P" 1e15 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 }}
+{{- mulf (regexFind "^[0-9.]+" .) (get $units (regexFind "[A-Za-z]*$" .)) | int64 }}
+{{- end }}
+
+{{- /* The API server refuses these changes too, but names neither the value nor a way out. */}}
+{{- define "conclave.checkStorage" -}}
+{{- $name := include "conclave.name" . }}
+{{- range dig "spec" "volumeClaimTemplates" list (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
+{{- $size := .spec.resources.requests.storage }}
+{{- if ne (include "conclave.bytes" $size) (include "conclave.bytes" $.Values.storage.size) }}
+{{- fail (printf "storage.size must stay %s, because Kubernetes cannot change it in a StatefulSet. To grow the volumes, raise spec.resources.requests.storage in each of the claims data-%s-N" $size $name) }}
+{{- end }}
+{{- $class := ternary (default "-" .spec.storageClassName) "" (hasKey .spec "storageClassName") }}
+{{- if ne $class (include "conclave.storageClass" $) }}
+{{- fail (printf "the storage class must stay %q, because Kubernetes cannot change it in a StatefulSet. If the claims are still pending, uninstall the release and install it again. Otherwise restore a backup onto new volumes" $class) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- /* Takes the root context and the names of etcd's claims. With a wrong name or size, members would start empty. */}}
 {{- define "conclave.checkMove" -}}
 {{- $values := (first .).Values }}

@@ -8,9 +8,11 @@
 {{- $volumes := concat $tls.volumes $protocols.volumes }}
 {{- $dataMount := dict "name" "data" "mountPath" "/var/lib/conclave" }}
 {{- $mounts := concat $tls.mounts $protocols.mounts (list $dataMount) }}
+{{- /* Istio's ambient mode carries all traffic on one port, so the policy could not keep clients from the peer port. */}}
+{{- $meshLabels := ternary dict (dict "istio.io/dataplane-mode" "none") (empty (include "conclave.hasPolicy" .)) }}
 {{- $pod := .Values.pod -}}
 metadata:
-  labels: {{- merge dict $selector (include "conclave.labels" . | fromYaml) $pod.labels | toYaml | nindent 4 }}
+  labels: {{- merge dict $selector (include "conclave.labels" . | fromYaml) $pod.labels $meshLabels | toYaml | nindent 4 }}
   {{- with $pod.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
@@ -65,6 +67,9 @@ spec:
         {{- if .Values.tls.requireClientCertificates }}
         - --trusted-ca-file=/etc/conclave/tls/ca.crt
         - --client-cert-auth
+        {{- end }}
+        {{- with .Values.auth.anonymousUser }}
+        - {{ printf "--anonymous-user=%s" . | quote }}
         {{- end }}
         {{- if .Values.auth.serviceAccountTokens }}
         {{- $issuer := include "conclave.issuer" . | fromYaml }}

@@ -80,7 +80,7 @@
 {{- $needsLogin = or $needsLogin (and (eq .name "CONCLAVE_ZOOKEEPER_REQUIRE_AUTH") (or .value .valueFrom)) }}
 {{- end }}
 {{- if $needsLogin }}
-{{- fail "ZooKeeper's clients must log in, but any client of port 2379 could read all znodes. Set auth.rootPassword or tls.requireClientCertificates, or make logins optional with zookeeper.allowAnonymous" }}
+{{- fail "ZooKeeper's clients must log in, but any client of port 2379 could read all znodes. Set auth.rootPassword or tls.requireClientCertificates, and no anonymous user. Or make logins optional with zookeeper.allowAnonymous" }}
 {{- end }}
 {{- end }}
 {{- end }}

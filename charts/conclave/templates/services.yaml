@@ -1,5 +1,8 @@
 {{- $selector := include "conclave.selector" . | fromYaml }}
 {{- $ports := (include "conclave.protocols" . | fromYaml).ports }}
+{{- $exposure := include "conclave.exposure" . | fromYaml }}
+{{- /* Kubernetes keeps the node ports that it has allocated, unless the manifest clears them. */}}
+{{- $nodePort := ternary "" ", nodePort: null" (dig "allocateLoadBalancerNodePorts" true $exposure) }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -8,16 +11,16 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  type: {{ .Values.service.type }}
+  {{- toYaml $exposure | nindent 2 }}
   selector: {{ toJson $selector }}
   ports:
-    - {name: client, port: 2379}
+    - {name: client, port: 2379{{ $nodePort }}}
     {{- range $name, $port := $ports }}
-    - {name: {{ $name }}, port: {{ $port }}}
+    - {name: {{ $name }}, port: {{ $port }}{{ $nodePort }}}
     {{- end }}
     {{- if .Values.discovery.dns }}
-    - {name: dns, port: 53, targetPort: 8600, protocol: UDP}
-    - {name: dns-tcp, port: 53, targetPort: 8600, protocol: TCP}
+    - {name: dns, port: 53, targetPort: 8600, protocol: UDP{{ $nodePort }}}
+    - {name: dns-tcp, port: 53, targetPort: 8600, protocol: TCP{{ $nodePort }}}
     {{- end }}
 ---
 apiVersion: v1

@@ -1,9 +1,15 @@
 {{- include "conclave.checkValues" . }}
 {{- $selector := include "conclave.selector" . | fromYaml }}
 {{- $template := include "conclave.memberTemplate" . }}
-{{- include "conclave.checkVariables" (list . (first (fromYaml $template).spec.containers)) }}
+{{- $container := first (fromYaml $template).spec.containers }}
+{{- include "conclave.checkVariables" (list . $container) }}
 {{- include "conclave.checkVolumes" . }}
+{{- include "conclave.checkStorage" . }}
 {{- include "conclave.checkInstalledVersion" . }}
+{{- include "conclave.checkPasswordSecret" . }}
+{{- $installedMembers := include "conclave.installedMembers" . | fromYamlArray }}
+{{- include "conclave.checkAnonymousUser" (list . $installedMembers) }}
+{{- include "conclave.checkInstalledProtection" (list . $installedMembers $container) }}
 {{- include "conclave.checkNewPolicy" . }}
 {{- include "conclave.checkQuorum" (list . (sha256sum $template)) }}
 apiVersion: apps/v1
