@@ -133,6 +133,13 @@ class Copies(unittest.TestCase):
 
         self.assertEqual(pod_spec("web-without-operator.yaml"), with_operator)
 
+    def test_no_example_pins_its_node(self) -> None:
+        for example in ["scheduler.yaml", "web-without-operator.yaml", "web-without-policy.yaml"]:
+            manifests = list(yaml.safe_load_all((EXAMPLES / example).read_text()))
+            annotations = first(manifests, "Deployment")["spec"]["template"]["metadata"]["annotations"]
+            [local] = [volume["name"] for volume in pod_spec(example)["volumes"] if "emptyDir" in volume]
+            self.assertEqual(annotations["cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"], local)
+
     def test_the_service_imports_what_its_namespace_registers(self) -> None:
         metadata = yaml.safe_load((EXAMPLES / "web-service.yaml").read_text())["metadata"]
         command = pod_spec("web.yaml")["containers"][0]["command"]

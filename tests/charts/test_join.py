@@ -16,6 +16,7 @@ IMAGE = "registry.example.com/conclave:v1"
 SETTINGS = "--set=crds.enabled=false,image.repository=registry.example.com/conclave,image.tag=v1"
 ENABLE = "--set=joinPolicy.enabled=true"
 LABEL = "conclave.dev/join"
+EVICTABLE = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes"
 HOST = "CONCLAVECTL_ADVERTISE_HOST"
 VARIABLES = ["POD_IP", "POD_NAMESPACE", HOST, "CONCLAVECTL_ENDPOINTS", "CONCLAVECTL_CACERT", "CONCLAVECTL_TOKEN_FILE"]
 
@@ -63,6 +64,7 @@ class Policy(ControlPlane):
             self.a_restricted_pod_stays_restricted,
             self.a_root_pod_can_start,
             self.the_qos_class_stays,
+            self.the_tools_do_not_pin_the_node,
             self.a_large_pod_joins,
             self.a_joined_pod_can_be_created_again,
             self.releases_of_one_name_coexist,
@@ -107,6 +109,7 @@ class Policy(ControlPlane):
         short = self.admit(example("web.yaml"))
         long = self.admit(example("web-without-policy.yaml"))
         self.assertEqual(short["spec"], long["spec"])
+        self.assertEqual(short["metadata"]["annotations"], long["metadata"]["annotations"])
 
     def an_unlabelled_pod_is_untouched(self) -> None:
         spec = self.admit({**pod(), "metadata": {}})["spec"]
@@ -172,6 +175,16 @@ class Policy(ControlPlane):
         limited = container("app", resources={"limits": {"cpu": "250m", "memory": "1Gi"}})
         self.assertEqual(self.admit(pod(containers=[limited]))["status"]["qosClass"], "Guaranteed")
         self.assertEqual(self.admit(pod())["status"]["qosClass"], "BestEffort")
+
+    def the_tools_do_not_pin_the_node(self) -> None:
+        for own, expected in [
+            ({"owner": "shop"}, "conclave-tools"),
+            ({EVICTABLE: "cache"}, "cache,conclave-tools"),
+            ({EVICTABLE: "conclave-tools,cache"}, "conclave-tools,cache"),
+        ]:
+            template = pod()
+            template["metadata"]["annotations"] = own
+            self.assertEqual(self.admit(template)["metadata"]["annotations"], own | {EVICTABLE: expected})
 
     def a_large_pod_joins(self) -> None:
         """The API server limits the cost of each expression."""

@@ -80,6 +80,16 @@ spec:
           {{- include "conclave-operator.join.volumes" . | nindent 10 }}
             .filter(added, !object.spec.?volumes.orValue([]).exists(own, own.name == added.name))
             .map(added, JSONPatch{op: "add", path: "/spec/volumes/-", value: added})
+    {{- $evictable := "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" }}
+    {{- $listed := printf `object.metadata.?annotations[?"%s"].orValue("")` $evictable }}
+    # The Cluster Autoscaler would otherwise keep the Pod's node for the sake of that emptyDir.
+    - patchType: JSONPatch
+      jsonPatch:
+        expression: >-
+          "conclave-tools" in {{ $listed }}.split(",") ? [] :
+          (has(object.metadata.annotations) ? [] : [JSONPatch{op: "add", path: "/metadata/annotations", value: {}}]) +
+          [JSONPatch{op: "add", path: "/metadata/annotations/{{ replace "/" "~1" $evictable }}",
+            value: {{ $listed }} == "" ? "conclave-tools" : {{ $listed }} + ",conclave-tools"}]
     {{- range list "containers" "initContainers" }}
     {{- $containers := printf "object.spec.?%s.orValue([])" . }}
     {{- $path := printf `"/spec/%s/" + string(index)` . }}

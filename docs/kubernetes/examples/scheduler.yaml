@@ -7,7 +7,9 @@ spec:
   minReadySeconds: 10
   selector: {matchLabels: {app: scheduler}}
   template:
-    metadata: {labels: {app: scheduler}}
+    metadata:
+      labels: {app: scheduler}
+      annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: tools}
     spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, seccompProfile: {type: RuntimeDefault}}
       initContainers:

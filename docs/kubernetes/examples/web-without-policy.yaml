@@ -7,7 +7,9 @@ spec:
   minReadySeconds: 10
   selector: {matchLabels: {app: web}}
   template:
-    metadata: {labels: {app: web}}
+    metadata:
+      labels: {app: web}
+      annotations: {cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: conclave-tools}
     spec:
       serviceAccountName: web
       securityContext: {runAsNonRoot: true, runAsUser: 65532, seccompProfile: {type: RuntimeDefault}}
