@@ -20,7 +20,7 @@ case $module in
     packages=("kubernetes=$version" coredns=1.8.4)
     if [ "$module" = oldest ]; then
       version=1.33.4
-      packages=("kubernetes-server=$version")
+      packages=("kubernetes-server=$version" "kubernetes-client=$version")
     fi
     out=$cache/kubernetes-$version
     # Two suites may ask at the same time.
