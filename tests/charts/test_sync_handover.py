@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import socket
 import subprocess
 import threading
@@ -131,6 +132,33 @@ class Handovers(Synced):
 
         namesake.stop()
         self.until_exported("shop", POD)
+
+    def test_a_restore_frees_the_name_until_a_sync_exports_again(self) -> None:
+        lost = self.start_sync("lost")
+        self.kubernetes.export("shop", POD)
+        self.until_exported("shop", POD)
+        lost.stop()
+
+        snapshot, data = str(self.root / "snapshot"), self.root / "data"
+        self.member.ctl("snapshot", "save", snapshot)
+        self.member.stop()
+        shutil.rmtree(data)
+        self.member.ctl("snapshot", "restore", snapshot, f"--data-dir={data}")
+        self.resume_member()
+        restored = self.records("conclave-sync/east/exports")
+
+        self.kubernetes.enter_new_namespace()
+        self.kubernetes.export("shop", "10.2.0.2")
+        successor = self.start_sync("successor")
+        self.until_exported("shop", "10.2.0.2")
+        self.until("the markers are new", lambda: not restored.keys() & self.records("conclave-sync/east/exports").keys())
+        successor.stop()
+
+        self.kubernetes.enter_new_namespace()
+        self.kubernetes.export("shop", "10.2.0.3")
+        self.start_sync("namesake")
+        self.until_warned("shop", "ExportFailed", "name east is in use")
+        self.assertEqual(self.exported("shop"), ["10.2.0.2"])
 
     def test_a_sync_of_the_previous_release_and_a_new_one_take_turns(self) -> None:
         released = subprocess.check_output([ROOT / "scripts/released.sh", "latest"], text=True).strip()

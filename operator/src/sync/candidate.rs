@@ -167,9 +167,10 @@ impl Candidate {
         candidate.value.ends_with(self.namespace_uid.as_bytes())
     }
 
-    /// A *namesake* is a sync with this installation's name, in another namespace or Kubernetes cluster.
+    /// A *namesake* is a sync with this installation's name, in another namespace or Kubernetes cluster. Restored
+    /// exports do not count, because they usually list the Pods of a Kubernetes cluster that was lost.
     async fn has_namesake_exports(&self) -> Result<bool, Error> {
         let markers = export::markers(&self.conclave, &self.settings).await?;
-        Ok(markers.iter().any(|(_, marker)| marker.namespace_uid != self.namespace_uid))
+        Ok(markers.iter().any(|(_, marker)| !marker.is_restored && marker.namespace_uid != self.namespace_uid))
     }
 }

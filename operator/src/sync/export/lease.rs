@@ -17,12 +17,16 @@ use crate::sync::{flags::Settings, scope::ObjectName, term::Term};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const CONCURRENT_RENEWALS: usize = 16;
+/// By default, a restore raises the revision by at least this much.
+const RESTORE_GAP: i64 = 1_000_000_000;
 
 /// A key on the export's lease, whose value is the exported name, a space, and the UID of the sync's own namespace.
 pub(in crate::sync) struct Marker {
     pub(in crate::sync) name: String,
     pub(in crate::sync) namespace_uid: String,
     pub(in crate::sync) lease: i64,
+    /// Whether a restore brought it back. Its sync may be gone for good, and writes it again otherwise.
+    pub(in crate::sync) is_restored: bool,
 }
 
 pub(in crate::sync) async fn markers(client: &Client, settings: &Settings) -> Result<Vec<(ObjectName, Marker)>, Error> {
@@ -32,7 +36,11 @@ pub(in crate::sync) async fn markers(client: &Client, settings: &Settings) -> Re
         let (namespace, name) = str::from_utf8(&kv.key[prefix.len()..]).ok()?.split_once('/')?;
         let service = ObjectName { namespace: namespace.to_owned(), name: name.to_owned() };
         let (exported, uid) = str::from_utf8(&kv.value).ok()?.split_once(' ')?;
-        Some((service, Marker { name: exported.to_owned(), namespace_uid: uid.to_owned(), lease: kv.lease }))
+        let is_restored = listing.revision - kv.mod_revision >= RESTORE_GAP;
+        Some((
+            service,
+            Marker { name: exported.to_owned(), namespace_uid: uid.to_owned(), lease: kv.lease, is_restored },
+        ))
     });
     Ok(markers.collect())
 }
@@ -111,8 +119,8 @@ impl<'t> Lease<'t> {
         self.marker.as_ref().map(|marker| marker.name.as_str())
     }
 
-    pub(super) fn has_wrong_ttl(&self) -> bool {
-        self.has_wrong_ttl
+    pub(super) fn needs_replacement(&self) -> bool {
+        self.has_wrong_ttl || self.marker.as_ref().is_some_and(|marker| marker.is_restored)
     }
 
     pub(super) fn renew_at(&self) -> Option<Instant> {
@@ -156,7 +164,8 @@ impl<'t> Lease<'t> {
     pub(super) async fn replace(&mut self, name: &str) -> Result<(), Error> {
         let lease = self.next_id;
         self.term.conclave.grant_lease_with_id(lease, self.term.settings.export_ttl).await?;
-        let marker = Marker { name: name.to_owned(), namespace_uid: self.term.namespace_uid.clone(), lease };
+        let namespace_uid = self.term.namespace_uid.clone();
+        let marker = Marker { name: name.to_owned(), namespace_uid, lease, is_restored: false };
         let value = format!("{name} {}", marker.namespace_uid);
         self.term.commit(vec![Put::new(self.marker_key(), value).lease(lease).into()]).await?;
 

@@ -147,7 +147,7 @@ impl<'t> Records<'t> {
         let mut replacement = Ok(());
         if lease.id() == 0 && self.plan.has_puts() {
             lease.replace(self.goal.name()).await?;
-        } else if lease.has_wrong_ttl() && matches!(self.goal, Goal::Export(_)) {
+        } else if lease.needs_replacement() && matches!(self.goal, Goal::Export(_)) {
             replacement = lease.replace(self.goal.name()).await;
         }
         self.plan.set_lease(lease.id());
