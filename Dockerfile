@@ -1,5 +1,5 @@
 # Build with `docker build --tag conclave .`. scripts/image.sh selects the files, and packs the same image without Docker.
-FROM rust:1-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 # The base image has only a C compiler. Debian drops old package versions, so none is pinned.
 # hadolint ignore=DL3008
 RUN apt-get update \

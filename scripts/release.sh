@@ -89,7 +89,14 @@ touch "$work/debian/control"
 if scripts/portable.sh check "$package"/usr/bin/* 2>/dev/null; then
   libraries='shlibs:Depends=libc6 (>= 2.28)'
 else
-  libraries=$(cd "$work" && dpkg-shlibdeps -O package/usr/bin/*)
+  # The loader may prefer a compiler's own libraries, which belong to no package.
+  distribution=/usr/lib/$(dpkg-architecture --query DEB_HOST_MULTIARCH 2>/dev/null)
+  if ! libraries=$(cd "$work" && dpkg-shlibdeps -O "-l$distribution" package/usr/bin/* 2>shlibs.log) ||
+    grep -q 'found in none of the libraries' "$work/shlibs.log"; then
+    cat "$work/shlibs.log" >&2
+    echo "release: the programs need libraries that this distribution lacks. Build them with PORTABLE=1" >&2
+    exit 1
+  fi
 fi
 cat >"$package/DEBIAN/control" <<C
 Package: conclave

@@ -28,7 +28,9 @@ flags=(-std=c++20 -O2 -g0 -fPIE -ffunction-sections -fdata-sections -w -include 
   -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT)
 
 command -v "$cxx" >/dev/null || { say "no $cxx: run scripts/setup.sh build"; exit 1; }
-name=$(printf '%s\n' "$(basename "$source_dir")" "$("$cxx" --version | head -n 1)" "$units" "${flags[@]##*/}" | sha256sum | cut -c1-16)
+cxx_library=$("$cxx" -print-file-name=libstdc++.a)
+name=$(printf '%s\n' "$(basename "$source_dir")" "$("$cxx" --version | head -n 1)" "$units" "${flags[@]##*/}" "${cxx_library##*/}" |
+  sha256sum | cut -c1-16)
 out=$cache/rocksdb-$name
 if [ -f "$out/librocksdb.a" ]; then
   echo "$out"
@@ -78,6 +80,8 @@ export -f compile
 printf '%s\n' "$work"/unit*.cc | xargs -P "$jobs" -I{} bash -c 'compile "$@"' _ {} "${flags[@]}"
 ar crs "$work/librocksdb.a" "$work"/unit*.o
 rm -f "$work"/unit*
+# The linker prefers this copy to a shared library. A compiler can be newer than the C++ library of the system that runs the programs.
+[ ! -f "$cxx_library" ] || cp "$cxx_library" "$work"
 chmod 755 "$work"
 mv -T "$work" "$out"
 say "done in $((SECONDS - started)) s"
