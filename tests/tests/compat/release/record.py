@@ -98,6 +98,10 @@ if LEVEL >= 5:
         "user bind deploy --issuer=https://ci.example.com --subject=billing",
     ]
     LOOKUPS += ["user bindings"]
+if LEVEL >= 6:
+    BEFORE_BACKUP += ["user add former --no-password", "user delete former"]
+    AFTER_BACKUP += ["user add latter --no-password", "user delete latter"]
+    LOOKUPS += ["user list"]
 
 
 def output(*command: str | Path, cwd: Path = OUT.parent) -> str:
