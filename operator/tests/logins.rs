@@ -10,10 +10,7 @@ use conclave_operator::{
 use conclave_wire::Binding;
 use serde_json::{Value, json};
 
-use crate::{
-    access::settle,
-    observing::{cluster, stored},
-};
+use crate::{access::settle, observing::cluster};
 
 const ISSUER: &str = "https://kubernetes.example";
 const SUBJECT: &str = "system:serviceaccount:shop:web";
