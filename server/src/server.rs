@@ -400,7 +400,7 @@ impl Server {
         let mut stop_signals = self.stop_signals;
         let removed = self.main_runtime.block_on(LocalSet::new().run_until(async {
             let handle = self.node.handle();
-            handle.readiness().set_catching_up(true);
+            members::begin_catching_up(&self.config, &self.peers, &handle);
             let prepare = async {
                 // If the initial corruption check is on, compare this member's data with the voters' first.
                 corruption::before_serving(&handle, self.peers.guard(), &self.config).await?;

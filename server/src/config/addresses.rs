@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use conclave_net::{
-    initial_cluster::{InitialClusterError, members_of},
+    initial_cluster::{InitialClusterError, members_of, named_members, texts},
     url::{Endpoint, Url},
 };
 
@@ -19,6 +19,7 @@ pub(super) struct Addresses {
     pub(super) advertise_peer: Vec<Endpoint>,
     /// The initial members' peer URLs by name. An error is stored, because only the first start needs the list.
     pub(super) initial_cluster: Result<BTreeMap<String, Vec<Endpoint>>, InitialClusterError>,
+    pub(super) seed_urls: Vec<String>,
 }
 
 impl Addresses {
@@ -56,6 +57,10 @@ impl Addresses {
         } else {
             members_of(&values.text("name"), &values.text("initial-cluster"), &advertise_peer)
         };
+
+        // A restart ignores errors in `--initial-cluster`, and does not need this member's own entry.
+        let listed = named_members(&values.text("initial-cluster")).unwrap_or_default();
+        let seeds: Vec<_> = listed.into_values().flatten().chain(values.endpoints("join")?).collect();
         Ok(Self {
             listen_client_http,
             listen_client,
@@ -64,6 +69,7 @@ impl Addresses {
             advertise_client,
             advertise_peer,
             initial_cluster,
+            seed_urls: texts(&seeds),
         })
     }
 }

@@ -127,7 +127,8 @@ flags! {
     "Clustering" {
         "initial-advertise-peer-urls" Urls, "http://localhost:2380", Works, "URLs at which peers reach this member.";
         "initial-cluster" Text, "", Works,
-            "Members of a new cluster, as name=URL,name=URL. Defaults to this member alone.";
+            "Members of a new cluster, as name=URL,name=URL. Defaults to this member alone. A restarted member that finds no \
+             leader looks for its cluster at these URLs.";
         "initial-cluster-state" Choice(&["new", "existing"]), "new", Works,
             "Create a new cluster or join an existing one. Used only at the first start.";
         "initial-cluster-token" Text, "etcd-cluster", Works,
@@ -362,7 +363,9 @@ flags! {
             "How long a new cluster of one listens for members that it had before losing its data. 0 is safe if it never grows.";
         "read-replica-max-staleness" Duration, "0s", Works,
             "A read replica rejects clients while its data may be older than this. At least --election-timeout, or 0 for no limit.";
-        "join" Text, "", Works, "Peer URLs of a cluster to join if the data directory is empty.";
+        "join" Text, "", Works,
+            "Peer URLs of a cluster to join if the data directory is empty. A restarted member that finds no leader looks for \
+             its cluster at these URLs.";
         "resume" Bool, "false", Works, "Start only if the data directory already holds a member.";
         "expect-cluster-id" Text, "", Works, "Cluster ID that --resume requires, in hexadecimal.";
         "expect-member-id" Text, "", Works, "Member ID that --resume requires, in hexadecimal.";

@@ -118,6 +118,8 @@ pub struct Config {
     /// at the first start.
     pub initial_cluster: Result<BTreeMap<String, Vec<Endpoint>>, InitialClusterError>,
     pub initial_cluster_token: String,
+    /// The URLs in `--initial-cluster` and `--join`, at which a member without a leader looks for its cluster.
+    pub seed_urls: Vec<String>,
     /// The discovery service that supplies the initial members instead.
     pub discovery: Option<Discovery>,
     /// The addresses that health checks may probe.
@@ -358,6 +360,7 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         advertise_client: urls.advertise_client,
         advertise_peer: urls.advertise_peer,
         initial_cluster: urls.initial_cluster,
+        seed_urls: urls.seed_urls,
         initial_cluster_token: values.text("initial-cluster-token"),
         discovery: discovery::check(&values)?,
         health_checks: health_checks::check(&values)?,

@@ -169,7 +169,7 @@ impl Inbound {
 
         let own_last_index = context.transport.last();
         let decision = match verdict {
-            Verdict::Refused => Ok(context.gate.refuse_unproven(&hello, own_last_index)),
+            Verdict::Refused => context.gate.refuse_unproven(&hello, own_last_index),
             Verdict::Proven | Verdict::Tolerated => context.gate.validate_hello(&hello, own_last_index),
         };
         let decision = match decision {

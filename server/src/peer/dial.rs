@@ -380,8 +380,8 @@ async fn read_pongs(open: &OpenLane<'_>, reader: &mut Reader<ReadEnd>) -> Result
         tokio::select! {
             frame = reader.frame() => match frame? {
                 frame::Kind::Roster(roster) => {
-                    if carries_rosters && guard.learn(convert::roster_from_proto(roster)) {
-                        open.context.addresses_changed.notify_one();
+                    if carries_rosters {
+                        guard.learn(convert::roster_from_proto(roster));
                     }
                 }
                 // The peer sends this for any data, to show that the connection is alive. Any roster precedes it.

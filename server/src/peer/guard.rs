@@ -1,16 +1,8 @@
 //! Keeps outsiders off the peer port of a cluster that has authentication and no peer certificates.
 //!
 //! The guard is *on* while the cluster has authentication and feature level 6. It then admits only callers whose pass
-//! (`pass`) is confirmed at a *trusted* address, and this member dials no other address. Trusted addresses come from
-//! three places, and never from a hello:
-//!
-//! - this member's own member table;
-//! - the response to its join request;
-//! - the newest *roster*, which is the member table of a guarded cluster at some log index.
-//!
-//! Rosters serve a member that lags. For example, A is down while D is added to A, B and C, and D becomes the leader.
-//! A restarts and refuses D, which it does not know. But it dials B, whose address it trusts, and B sends a roster that
-//! lists D. That roster also turns the guard on, if A has missed the start of authentication.
+//! (`pass`) is confirmed at a *trusted* address, and this member dials no other address. [`Trust`] decides which
+//! addresses those are. It learns new ones from *rosters*, the member lists that its peers send, and from `seeds`.
 //!
 //! # Invariants
 //!
@@ -26,7 +18,12 @@ use std::{
 
 use bytes::Bytes;
 use conclave_net::tls::Dialer;
-use conclave_node::peers::membership::{Addresses, MemberList, Roster};
+use conclave_node::peers::{
+    handshake::PeerIdentity,
+    membership::{Addresses, MemberList, Roster},
+    trust::Trust,
+};
+use conclave_state::members::BootstrapMember;
 use conclave_storage::{
     sync::lock,
     types::{ClusterId, MemberId},
@@ -57,15 +54,14 @@ pub(super) struct GuardConfig {
     pub(super) requires_certificates: bool,
     pub(super) tls: Arc<Dialer>,
     pub(super) table: watch::Receiver<MemberList>,
-    pub(super) members_at_join: Addresses,
 }
 
 /// Decides who may use the peer port, and which addresses belong to members.
 pub struct Guard {
     config: GuardConfig,
     key: PassKey,
-    /// The newest roster that a peer has sent or an earlier process has stored.
-    learned: watch::Sender<Option<Roster>>,
+    /// Code that borrows both this and the table borrows the table first.
+    trust: watch::Sender<Trust>,
     /// Whether this member has had the chance to learn a roster since it started.
     is_settled: watch::Sender<bool>,
     /// The hash of each member's last confirmed pass. Comparing hashes takes no time that depends on the pass.
@@ -73,11 +69,11 @@ pub struct Guard {
 }
 
 impl Guard {
-    pub(super) fn new(config: GuardConfig, stored: Option<Roster>) -> Self {
+    pub(super) fn new(config: GuardConfig, trust: Trust) -> Self {
         let guard = Self {
             config,
             key: PassKey::random(),
-            learned: watch::Sender::new(stored),
+            trust: watch::Sender::new(trust),
             is_settled: watch::Sender::new(false),
             confirmed: Mutex::default(),
         };
@@ -96,9 +92,8 @@ impl Guard {
             requires_certificates: false,
             tls: Arc::default(),
             table: watch::channel(MemberList::default()).1,
-            members_at_join: Addresses::new(),
         };
-        Self::new(config, None)
+        Self::new(config, Trust::new(MemberId(1), Addresses::new(), None))
     }
 
     pub(super) fn tls(&self) -> &Dialer {
@@ -116,23 +111,49 @@ impl Guard {
     /// Returns the newest roster, or `None` if the newest known state of the cluster is not guarded.
     pub(super) fn roster(&self) -> Option<Roster> {
         let table = self.config.table.borrow();
-        let learned = self.learned.borrow();
-        learned.as_ref().filter(|learned| learned.index > table.index).cloned().or_else(|| table.roster())
+        self.trust.borrow().roster(&table)
     }
 
     pub(super) fn is_on(&self) -> bool {
         !self.config.requires_certificates && self.roster().is_some()
     }
 
-    /// Takes in a roster from a trusted address. Returns whether it is newer than all earlier ones.
-    pub(super) fn learn(&self, roster: Roster) -> bool {
-        self.learned.send_if_modified(|learned| {
-            let is_newer = learned.as_ref().is_none_or(|learned| roster.index > learned.index);
-            if is_newer {
-                *learned = Some(roster);
-            }
-            is_newer
-        })
+    /// Takes in a roster from a trusted address.
+    pub(super) fn learn(&self, roster: Roster) {
+        self.trust.send_if_modified(|trust| trust.learn(roster));
+    }
+
+    /// Subscribes to the changes that rosters and seeds make.
+    pub(super) fn follow_trust(&self) -> watch::Receiver<Trust> {
+        self.trust.subscribe()
+    }
+
+    /// A member that requires certificates takes no seeds, because it can trust the addresses in hellos.
+    pub(super) fn set_seeds(&self, urls: &[String], initial_members: &[BootstrapMember]) {
+        if !self.config.requires_certificates {
+            let table = self.config.table.borrow();
+            self.trust.send_modify(|trust| trust.set_seeds(urls, initial_members, &table));
+        }
+    }
+
+    pub(super) fn has_seeds(&self) -> bool {
+        self.trust.borrow().has_seeds()
+    }
+
+    pub(super) fn seeds_to_ask(&self, without_leader: Duration) -> Vec<String> {
+        let table = self.config.table.borrow();
+        self.trust.borrow().seeds_to_ask(&table, without_leader)
+    }
+
+    /// Records which member answered at a seed, unless it belongs to another cluster.
+    pub(super) fn identify_seed(&self, url: &str, peer: &PeerIdentity) {
+        if peer.cluster == self.config.cluster {
+            self.trust.send_if_modified(|trust| trust.identify_seed(url, peer.member));
+        }
+    }
+
+    pub(super) fn forget_seeds(&self) {
+        self.trust.send_modify(Trust::forget_seeds);
     }
 
     /// Records that a member has had the chance to send its roster.
@@ -143,18 +164,7 @@ impl Guard {
     /// Returns the trusted addresses of each member.
     pub(super) fn trusted(&self) -> Addresses {
         let table = self.config.table.borrow();
-        let mut trusted = match &*self.learned.borrow() {
-            Some(learned) if learned.index > table.index => learned.members.clone(),
-            Some(_) => Addresses::new(),
-            None => self.config.members_at_join.clone(),
-        };
-        for (member, urls) in &table.members {
-            let known = trusted.entry(*member).or_default();
-            known.retain(|url| !urls.contains(url));
-            known.extend(urls.iter().cloned());
-        }
-        trusted.retain(|member, _| !table.removed.contains(member));
-        trusted
+        self.trust.borrow().addresses(&table)
     }
 
     /// With peer certificates, even an address from a hello was named by a member.
@@ -244,14 +254,14 @@ impl Guard {
         let _ = self.is_settled.subscribe().wait_for(|is_settled| *is_settled).await;
     }
 
-    /// Waits for a condition that depends only on the table and the learned roster.
+    /// Waits for a condition that depends only on the table and the trust.
     async fn until(&self, condition: impl Fn() -> bool) {
         let mut table = self.config.table.clone();
-        let mut learned = self.learned.subscribe();
+        let mut trust = self.follow_trust();
         while !condition() {
             tokio::select! {
                 Ok(()) = table.changed() => {}
-                _ = learned.changed() => {}
+                _ = trust.changed() => {}
             }
         }
     }

@@ -15,7 +15,7 @@
 //! - *Every peer is validated.* Both ends call the pure function `handshake::validate` before reading any frame
 //!   (`tests::handshake` covers every mismatch).
 //! - *With authentication, only members are admitted.* A caller without a peer certificate must be confirmed at its
-//!   address in the member list before anything about it is recorded ([`Guard`]; `tests::guard`).
+//!   address in the member list before it can affect a member that has served ([`Guard`]; `tests::guard`).
 //! - *A peer is recorded before it is admitted.* Its incarnation is on disk before the first frame is read or sent.
 //!   Only [`Gate`] creates an [`Admitted`], after the sync (test `an_incarnation_is_persisted_before_admission`).
 //! - *A first start checks with the initial members.* Raft starts in a new data directory only after enough of them
@@ -25,7 +25,7 @@
 //!   (process test `a_removed_member_cannot_rejoin`).
 //! - *A lagging member can catch up from members that it does not know yet.* They advertise their addresses, and are
 //!   admitted and dialed until the table lists them (`an_unknown_member_needs_an_address_to_be_admitted`). With
-//!   authentication, a known member must list them first.
+//!   authentication, a known member or this member's flags must list them first (`seeds`).
 //! - *Invalid input closes the connection and never panics.* Length and checksum are checked before decoding, and each
 //!   message's sender must be the admitted peer (`tests::frames`, random and crafted bytes).
 //! - *All resources are bounded*: connections by [`MAX_UNAUTHENTICATED`] plus one per member and purpose, frames by
@@ -72,6 +72,7 @@ mod guard;
 mod join;
 mod pages;
 mod pass;
+pub(crate) mod seeds;
 mod snapshot;
 
 mod accept;

@@ -23,6 +23,7 @@ use conclave_node::{
         handshake::{LocalIdentity, Purpose, Rejection},
         membership::MemberList,
         transport::{Lane, Transport},
+        trust::Trust,
     },
     runtime::thread::spawn,
     startup::{
@@ -116,7 +117,6 @@ impl PeersConfig {
             requires_certificates: self.requires_certificates,
             tls: Arc::clone(&self.tls),
             table: transport.member_list(),
-            members_at_join: self.members_at_join.clone(),
         }
     }
 }
@@ -145,7 +145,7 @@ pub(super) struct PeerContext {
     pub(super) guard: Arc<Guard>,
     pub(super) join_handler: Arc<OnceLock<JoinHandler>>,
     pub(super) connections: ActiveConnections,
-    /// Notified when a peer advertises new addresses or sends a newer roster.
+    /// Notified when a peer advertises new addresses.
     pub(super) addresses_changed: Notify,
     /// The peers' replies to this member's hellos. `handshake_status` publishes their outcome.
     handshakes: RefCell<Handshakes>,
@@ -186,6 +186,7 @@ impl PeerContext {
             guard.settle();
         });
 
+        let mut trust = self.guard.follow_trust();
         loop {
             self.follow_guard();
             self.update_dialers();
@@ -195,6 +196,7 @@ impl PeerContext {
                 Ok(()) = member_list.changed() => {
                     self.gate.follow(member_list.borrow_and_update().clone());
                 }
+                Ok(()) = trust.changed() => {}
                 () = self.addresses_changed.notified() => {}
             }
         }
@@ -380,7 +382,8 @@ impl Peers {
                 .block_on(&accept_runtime, listener::run(listeners, to_peer_thread, http_handler, listener_stopped));
         })?;
 
-        let guard = Arc::new(Guard::new(guard_config, known.roster().cloned()));
+        let trust = Trust::new(local, config.members_at_join.clone(), known.roster().cloned());
+        let guard = Arc::new(Guard::new(guard_config, trust));
         let shared_guard = Arc::clone(&guard);
         let gate = Arc::new(Gate::new(config.identity, config.role, initial_members, config.members_at_join, known));
         let shared_join_handler = Arc::clone(&join_handler);

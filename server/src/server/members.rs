@@ -99,6 +99,12 @@ fn warn_of_ignored_peer_urls(config: &Config, local_id: MemberId, members: &[Mem
     tracing::warn!(stored, hint, "--initial-advertise-peer-urls differs from the stored URLs, which other members use");
 }
 
+/// Marks a member whose Raft has just started as behind, and looks for its cluster if it finds no leader.
+pub(super) fn begin_catching_up(config: &Config, peers: &Peers, handle: &Handle) {
+    handle.readiness().set_catching_up(true);
+    tokio::task::spawn_local(peer::seeds::search(Arc::clone(peers.guard()), handle.clone(), config.seed_urls.clone()));
+}
+
 /// Completes when a peer reports that this member was removed or has a different incarnation.
 ///
 /// Applying its own removal does not stop a member: the others need its vote until they learn that the removal is

@@ -172,7 +172,7 @@ impl World {
             self.schedule.after(POLL_INTERVAL_US, Task::ContinueStart { member: index, boot: machine.boot });
             return self.transmit(index);
         }
-        if let Some(peer) = delay.and_then(|_| prepared.former_peer()) {
+        if let Some(peer) = delay.and_then(|_| links.gate().former_peer()) {
             return self.ends_emptied(index, peer);
         }
         // A documented limit: no wait protects against former peers that are unreachable. The start is excused only if

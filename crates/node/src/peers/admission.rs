@@ -84,6 +84,8 @@ struct GateState<Io: LogIo> {
     objection_noticed: Option<Duration>,
     /// Members that answered the last attempt to connect, without showing whether they have data.
     unidentified: BTreeSet<MemberId>,
+    /// The first caller that named this cluster's ID, whether or not it was admitted.
+    first_caller: Option<MemberId>,
 }
 
 impl<Io: LogIo> GateState<Io> {
@@ -198,6 +200,7 @@ impl<Io: LogIo> Gate<Io> {
                 objection: None,
                 objection_noticed: None,
                 unidentified: BTreeSet::new(),
+                first_caller: None,
             }),
         }
     }
@@ -349,6 +352,22 @@ impl<Io: LogIo> Gate<Io> {
         self.lock().objection.clone()
     }
 
+    /// Returns a caller that named this cluster's ID. A new cluster of one has no other members, so before its first
+    /// start, this shows that the cluster already exists.
+    ///
+    /// The caller needs no proof, because such a member knows no address at which to challenge it. It may also have
+    /// dialed another member ID, which replaced this one at the same address.
+    #[must_use]
+    pub fn former_peer(&self) -> Option<MemberId> {
+        self.lock().first_caller
+    }
+
+    fn record_caller(&self, peer: &PeerIdentity) {
+        if peer.cluster == self.identity.cluster {
+            self.lock().first_caller.get_or_insert(peer.member);
+        }
+    }
+
     /// Records whether a member's address answers without showing that the member has no data, as with a TLS error.
     /// That member may hold the cluster's data, so [`Self::try_start`] waits for it instead of treating it as down.
     pub fn set_unidentified(&self, member: MemberId, is_unidentified: bool) {
@@ -419,6 +438,7 @@ impl<Io: LogIo> Gate<Io> {
     /// Fails if the peer cannot be recorded. No reply is sent in that case.
     pub fn validate_hello(&self, hello: &pb::Hello, last: LogIndex) -> io::Result<HelloDecision> {
         let (peer, purpose) = handshake::read_hello(hello);
+        self.record_caller(&peer);
         let urls = reachable(&hello.peer_urls);
         let theirs = Bootstrap::decode(hello.bootstrap.as_ref());
         let rejected = |rejection| Err((peer.member, rejection));
@@ -461,18 +481,29 @@ impl<Io: LogIo> Gate<Io> {
         })
     }
 
-    /// Refuses a hello whose sender has not proved itself, and records nothing.
+    /// Refuses a hello whose sender has not proved itself. That can hold back a first start, and has no other effect.
     ///
     /// The reply still names a wrong cluster, a wrong address or a removal, because such a caller cannot be proved and
     /// needs to know why.
-    #[must_use]
-    pub fn refuse_unproven(&self, hello: &pb::Hello, last: LogIndex) -> HelloDecision {
+    ///
+    /// # Errors
+    /// Fails if a sign of an existing cluster cannot be recorded. No reply is sent in that case.
+    pub fn refuse_unproven(&self, hello: &pb::Hello, last: LogIndex) -> io::Result<HelloDecision> {
         let (peer, _) = handshake::read_hello(hello);
+        self.record_caller(&peer);
+
+        // A member that was restored again cannot challenge the members that its cluster has added or moved since. If
+        // one of them knows an earlier directory of this member, a majority must not create the cluster again.
+        let theirs = Bootstrap::decode(hello.bootstrap.as_ref());
+        if peer.cluster == self.identity.cluster && theirs.conflicts(&self.identity, self.role, &self.lock().known) {
+            self.record_cluster_seen(&mut self.lock())?;
+        }
+
         let membership = self.lock().membership(self.identity.member, peer.member, true);
         let rejection = validate(&self.identity, &peer, membership, None).err().unwrap_or(Rejection::Unproven);
         // A member of another cluster asks only whether this one has data.
         let reply = handshake::reply(&self.identity, last.min(LogIndex(1)), Err(rejection), None);
-        HelloDecision { reply, admitted: Err((peer.member, rejection)), moved: false }
+        Ok(HelloDecision { reply, admitted: Err((peer.member, rejection)), moved: false })
     }
 
     /// Validates the reply to a hello sent to `target`. Returns the admitted member and its last log index.

@@ -112,7 +112,9 @@ impl Rejection {
             Self::History => "the cluster was created twice, and the two members have different histories",
             Self::Removed => "it was removed from the cluster",
             Self::Unproven => {
-                "authentication is on, and the caller is not in the member list or could not be reached at its peer URL"
+                "authentication is on, and the caller is not in the member list or could not be reached at its peer URL. \
+                 If the refusing member has missed a change of members or addresses, restart it with the current \
+                 members in --initial-cluster or --join"
             }
         }
     }

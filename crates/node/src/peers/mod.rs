@@ -1,4 +1,4 @@
-//! The part of peer communication that needs no socket: the handshake, admission and message queues.
+//! The part of peer communication that needs no socket: the handshake, admission, trusted addresses and message queues.
 //!
 //! # Invariants
 //!
@@ -11,3 +11,4 @@ pub mod handshake;
 mod handshake_status;
 pub mod membership;
 pub mod transport;
+pub mod trust;

@@ -6,13 +6,11 @@
 //! - One of several initial members dials the others, and waits until enough of them accept it (`peers::bootstrap`).
 //!   Its [`StartRole`] decides how many are enough.
 //! - The only initial member has no peer to dial. But if its cluster has grown since, the added members keep dialling
-//!   it. So the server waits for [`Prepared::bootstrap_delay`], and refuses to start if a [`Prepared::former_peer`] has
-//!   connected by then.
+//!   it. So the server waits for [`Prepared::bootstrap_delay`], and refuses to start if one of them has called by
+//!   then (`Gate::former_peer`).
 //! - A member that was added later creates no cluster. It has asked to join, and holds the response, its *join grant*.
 
 use std::time::Duration;
-
-use conclave_storage::types::MemberId;
 
 use super::{Mode, Prepared, volume::Volume};
 
@@ -69,13 +67,5 @@ impl<V: Volume> Prepared<V> {
         let is_first_start = !self.identity().initialised;
         let is_only_initial_member = is_first_start && self.config.join_grant.is_none() && !self.needs_handshake();
         is_only_initial_member.then_some(self.config.bootstrap_delay)
-    }
-
-    /// Returns a member that connected during the delay. A new cluster of one has no other members, so this proves that
-    /// the cluster already exists.
-    #[must_use]
-    pub fn former_peer(&self) -> Option<MemberId> {
-        // A peer gets an entry in the traffic statistics when it connects, and keeps it after it disconnects.
-        self.transport.stats().traffic().into_iter().map(|(member, _)| member).next()
     }
 }

@@ -17,6 +17,7 @@ use conclave_storage::{
     fs::RealIo,
     types::{ClusterId, LogIndex, MemberId},
 };
+use conclave_wire::conclave::peer::v1 as pb;
 
 struct Member {
     gate: Gate<RealIo>,
@@ -258,4 +259,39 @@ fn two_directories_that_each_completed_a_majority_keep_their_histories_apart() {
         assert!(late.gate.is_current(late.dial(witness).unwrap()));
     }
     assert!(matches!(a.dial(&b), Err(HandshakeFailure::RejectedByPeer(Rejection::History))));
+}
+
+#[test]
+fn any_caller_that_names_the_cluster_is_a_former_peer() {
+    let [a, b] = cluster();
+    let hello = b.gate.hello(MemberId(9), Purpose::Control, LogIndex(0));
+    for is_guarded in [false, true] {
+        let check = if is_guarded { Gate::refuse_unproven } else { Gate::validate_hello };
+        let sole = a.emptied();
+        check(&sole.gate, &pb::Hello { cluster: 0xd, ..hello.clone() }, LogIndex(0)).unwrap();
+        assert_eq!(sole.gate.former_peer(), None);
+
+        assert!(check(&sole.gate, &hello, LogIndex(0)).unwrap().admitted.is_err());
+        assert_eq!(sole.gate.former_peer(), Some(MemberId(2)));
+    }
+}
+
+#[test]
+fn an_unproven_member_of_an_earlier_attempt_keeps_a_restored_majority_from_starting() {
+    let [a, b, c] = cluster();
+    let restore_again = || [&a, &b].map(|member| member.emptied().restart(StartRole::Restored));
+    let call_without_proof = |member: &Member| {
+        let hello = c.gate.hello(member.gate.identity().member, Purpose::Control, LogIndex(5));
+        member.gate.refuse_unproven(&hello, LogIndex(5)).unwrap();
+    };
+
+    // A member of the same attempt may fail its challenge, as when its name does not resolve yet.
+    let [first, second] = restore_again();
+    call_without_proof(&first);
+    assert!(first.starts_with(&[&second]));
+
+    assert!(c.starts_with(&[&a, &b]));
+    let [first, second] = restore_again();
+    call_without_proof(&first);
+    assert!(!first.starts_with(&[&second]) && !second.starts_with(&[&first]));
 }

@@ -55,10 +55,9 @@ pub(crate) async fn check(prepared: &Prepared, peers: &Peers, stop_signals: &mut
     if began_empty && let Some(objection) = peers.gate().objection() {
         return Err(causes::cluster_exists(&objection));
     }
-    // A new cluster of one has no peers, so any member that connected during the delay also proves that the cluster
-    // exists. Such a member causes no objection if the connection back to it failed, or if it never met the old
-    // directory.
-    if let Some(peer) = prepared.former_peer() {
+    // A former peer causes no objection if this member was restored, if the connection back to that peer failed, or if
+    // it never met the old directory.
+    if let Some(peer) = peers.gate().former_peer() {
         return Err(causes::rejected(format!(
             "cannot create a new cluster: member {:x} of an existing cluster with the same ID connected, so this \
              member has lost its data directory. Replace this member (docs/operations/replacing-a-member.md)",

@@ -11,7 +11,7 @@ use conclave_client::Client;
 use conclave_state::state::LEVEL;
 use conclave_tests::{
     client::{Endpoint, connect_tcp},
-    cluster::{Cluster, eventually},
+    cluster::{Cluster, Layout, MemberAddresses, eventually},
     http1,
     process::{Kind, free_ports},
     release::Release,
@@ -249,5 +249,128 @@ async fn restored_members_find_each_other() -> Result<()> {
             check_refuses_outsiders(&cluster, n)?;
         }
     }
+    Ok(())
+}
+
+/// Members are not proxied, so that the port of a stopped one is closed, and a member can move.
+async fn start_unproxied(size: usize, origin: Origin) -> Result<Cluster> {
+    let addresses = (0..size).map(|_| MemberAddresses::free()).collect::<Result<_>>()?;
+    let flags = ["--bcrypt-cost=4", "--strict-reconfig-check=false"].map(str::to_owned).into();
+    let mut cluster = Cluster::configure(&Layout { kind: Kind::Conclave, size, seed: 0, flags, dir: None, addresses })?;
+    origin.create(&mut cluster).await?;
+    enable_authentication(&cluster)?;
+    for n in 0..size {
+        check_serves(&cluster, n).await?;
+    }
+    Ok(cluster)
+}
+
+/// Adds the planned member `n` to the `running` ones, and gives it a vote.
+async fn add_voter(cluster: &mut Cluster, n: usize, running: &[usize]) -> Result<()> {
+    let admin = root(cluster, running[0]).await?.admin();
+    let url = cluster.members[n].peer_url();
+    let id = eventually("a new member", async || Ok(admin.add_learner(&[&url]).await?)).await?.id;
+
+    let urls: Vec<_> = running.iter().map(|other| cluster.members[*other].peer_url()).collect();
+    cluster.members[n].flags = vec![format!("--join={}", urls.join(","))];
+    cluster.start_members(&[n])?;
+    eventually("promotion", async || Ok(admin.promote_member(id).await?)).await
+}
+
+/// Replaces the data of member `n` with the file `backup`.
+fn restore(cluster: &mut Cluster, n: usize) -> Result<()> {
+    cluster.kill(n)?;
+    std::fs::remove_dir_all(&cluster.members[n].data_dir)?;
+    let line = format!("snapshot restore {} {}", cluster.dir().join("backup").display(), cluster.restore_flags(n));
+    cluster.run_conclavectl(n, &Vec::from_iter(line.split(' '))).map(drop)
+}
+
+#[tokio::test]
+async fn a_member_that_is_restored_again_does_not_serve_beside_its_cluster() -> Result<()> {
+    let mut cluster = start_unproxied(1, Origin::New).await?;
+    cluster.run_conclavectl(0, &[LOGIN, "snapshot", "save", &cluster.dir().join("backup").display().to_string()])?;
+    restore(&mut cluster, 0)?;
+    cluster.start_members(&[0])?;
+    let added = cluster.plan_member()?;
+    add_voter(&mut cluster, added, &[0]).await?;
+
+    // A caller without proof has no effect on a member that has served.
+    check_refuses_outsiders(&cluster, 0)?;
+    check_serves(&cluster, 0).await?;
+
+    restore(&mut cluster, 0)?;
+    // Leaves the other member time to dial on a busy machine.
+    cluster.members[0].flags.push("--bootstrap-delay=5s".to_owned());
+    cluster.spawn(0)?;
+    let (status, log) = cluster.ended(0).await?;
+    ensure!(status.code() == Some(78) && log.contains("an existing cluster with the same ID"), "{status}: {log}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_member_that_missed_a_move_finds_the_majority_through_its_flags() -> Result<()> {
+    // The other members stay on the previous release.
+    let mut cluster = start_unproxied(3, Origin::Upgraded).await?;
+    let id = id_of(&cluster, 1).await?;
+    cluster.stop(0).await?;
+
+    let (_, address) = free_ports()?;
+    let admin = root(&cluster, 2).await?.admin();
+    eventually("a new address", async || Ok(admin.update_member(id, &[&format!("http://{address}")]).await?)).await?;
+    check_serves(&cluster, 1).await?;
+    cluster.stop(1).await?;
+    (cluster.members[1].peer, cluster.members[1].advertise) = (address, address);
+    cluster.start_members(&[1])?;
+    cluster.kill(2)?;
+
+    cluster.members[0].program = None;
+    cluster.spawn(0)?;
+    cluster.wait_for_log(0, "restart it with the current members in --initial-cluster or --join").await?;
+    cluster.kill(0)?;
+
+    cluster.members[0].flags = vec![format!("--join=http://{address}")];
+    cluster.start_members(&[0])?;
+    check_serves(&cluster, 0).await?;
+    check_refuses_outsiders(&cluster, 0)
+}
+
+/// As in a StatefulSet, whose members keep their addresses and flags.
+#[tokio::test]
+async fn a_member_that_missed_a_replacement_finds_it_at_the_same_address() -> Result<()> {
+    let mut cluster = start_unproxied(3, Origin::New).await?;
+    let (replaced_id, admin) = (id_of(&cluster, 1).await?, root(&cluster, 2).await?.admin());
+    cluster.stop(0).await?;
+
+    // A further voter keeps the quorum during the replacement.
+    let spare = cluster.plan_member()?;
+    add_voter(&mut cluster, spare, &[2]).await?;
+    eventually("removal", async || Ok(admin.remove_member(replaced_id).await?)).await?;
+    cluster.kill(1)?;
+    std::fs::remove_dir_all(&cluster.members[1].data_dir)?;
+    add_voter(&mut cluster, 1, &[2]).await?;
+    check_serves(&cluster, 1).await?;
+    cluster.kill(2)?;
+
+    cluster.members[0].flags.push("--bootstrap-or-join".to_owned());
+    cluster.start_members(&[0])?;
+    check_serves(&cluster, 0).await
+}
+
+#[tokio::test]
+async fn outdated_flags_do_not_lead_to_the_address_of_a_removed_member() -> Result<()> {
+    let mut cluster = start_unproxied(3, Origin::New).await?;
+    let (removed_id, admin) = (id_of(&cluster, 2).await?, root(&cluster, 0).await?.admin());
+    eventually("removal", async || Ok(admin.remove_member(removed_id).await?)).await?;
+    check_serves(&cluster, 0).await?;
+    cluster.stop(0).await?;
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+
+    cluster.spawn(0)?;
+    let search = "looking for members at the addresses in the flags";
+    cluster.wait_for_log(0, search).await?;
+    let log = cluster.server(0)?.log();
+    let line = log.lines().rfind(|line| line.contains(search)).context("no search")?;
+    ensure!(line.contains(&cluster.members[1].peer_url()) && !line.contains(&cluster.members[2].peer_url()), "{line}");
     Ok(())
 }
