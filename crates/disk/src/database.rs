@@ -154,15 +154,18 @@ impl Rocks {
         })
     }
 
-    /// Ingests sorted tables into empty families by moving them, without copying or rewriting.
+    /// Ingests sorted tables into empty families by moving them. On a file system without hard links, copies them.
     pub(crate) fn ingest(&self, tables: &[(Family, PathBuf)]) {
         let mut moved = IngestExternalFileOptions::default();
         moved.set_move_files(true);
         for family in Family::STORED {
             let family_files: Vec<_> = tables.iter().filter(|(of, _)| *of == family).map(|(_, path)| path).collect();
             if !family_files.is_empty() {
+                let handle = self.families.get_or_create(family);
+                // RocksDB falls back to a copy for some errors of `link`, but not for the EPERM that Linux returns.
                 self.db()
-                    .ingest_external_file_cf_opts(self.families.get_or_create(family), &moved, family_files)
+                    .ingest_external_file_cf_opts(handle, &moved, family_files.clone())
+                    .or_else(|_| self.db().ingest_external_file_cf(handle, family_files))
                     .unwrap_or_else(|error| failed("ingest tables", &error));
                 self.has_heads.fetch_or(family == Family::Heads, Ordering::Relaxed);
             }

@@ -350,6 +350,33 @@ async fn grows(cluster: &mut Cluster, dir: &Path, keys: i64) -> Result<()> {
     joined.with_context(|| member.output().unwrap_or_default())
 }
 
+#[tokio::test]
+async fn a_restore_needs_no_hard_links_and_can_be_repeated_after_a_full_disk() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut cluster = configure(dir.path(), 1, 4)?;
+    cluster.start_members(&[0])?;
+    let before = fill(&cluster.members[0].url()).await?;
+    let backup = dir.path().join("backup").display().to_string();
+    done(&["snapshot", "save", &backup, &format!("--endpoints={}", cluster.members[0].client)])?;
+    kill_all(&mut cluster)?;
+    fs::remove_dir_all(&cluster.members[0].data_dir)?;
+
+    let args = restore(&cluster, 0, &backup, "t");
+    let restore_with_failing = |calls: &str, error: &str| {
+        let mut strace = Command::new("strace");
+        strace.args(["-f", "-o", "/dev/null", &format!("--trace={calls}"), &format!("--inject={calls}:error={error}")]);
+        strace.arg(conclavectl()?).args(&args);
+        run_to_end(strace)
+    };
+    let full = restore_with_failing("fdatasync", "ENOSPC")?;
+    ensure!(!full.status.success() && full.stderr.contains("repeat the command that failed"), "{}", full.stderr);
+    let without_links = restore_with_failing("/^link(at)?$", "EPERM")?;
+    ensure!(without_links.status.success(), "{}", without_links.stderr);
+
+    cluster.start_members(&[0])?;
+    check(&cluster.members[0].url(), &before).await
+}
+
 /// Kills the command at its n-th call that changes a file under `under`, and returns the calls seen. It may finish
 /// first, because the number of background calls varies.
 fn killed_at(n: usize, under: &Path, args: &[&str]) -> Result<usize> {

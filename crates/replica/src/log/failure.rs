@@ -34,8 +34,7 @@ impl LogFailed {
 
     fn advice(&self) -> &'static str {
         if self.is_full() {
-            "The disk is full. No acknowledged write was lost. Free space or grow the volume, then restart this \
-             member"
+            conclave_storage::engine::error::ADVICE_SPACE
         } else {
             "No acknowledged write was lost. Check the kernel log for disk errors, then restart this member. If the \
              error recurs, change the disk and replace this member (docs/operations/replacing-a-member.md)"

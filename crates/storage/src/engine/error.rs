@@ -28,8 +28,9 @@ pub const MARKER_FILES: &[&str] = &[REPORT_FILE, DIVERGED_FILE];
 /// The path at which this process writes the corruption report.
 static REPORT_PATH: OnceLock<PathBuf> = OnceLock::new();
 
-pub const ADVICE_SPACE: &str =
-    "The disk is full. No acknowledged write was lost. Free space or grow the volume, then restart this member";
+/// Both a member and the commands that create its data directory, such as a restore, can fail with this.
+pub const ADVICE_SPACE: &str = "The disk is full. No acknowledged write was lost. Free space or grow the volume, then \
+     repeat the command that failed, or start the member again if it stopped";
 
 /// The store cannot be opened. The message includes the remedy. No file was changed.
 #[derive(Debug, thiserror::Error)]
