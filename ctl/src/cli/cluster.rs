@@ -234,10 +234,10 @@ Examples:
 The new cluster's IDs derive from FILE, --initial-cluster, --initial-cluster-token and --bump-revision, so these must be
 the same on every machine. Use a new token to restore the same file again. Then start each member with its usual flags.
 
-The new cluster takes its first revision from the clock, so fencing tokens rise however often you restore. Data below
-feature level 6 rises by 1000000000 instead. The history is compacted, so watchers of the old cluster get a compaction
-error and list again. With --bump-revision=0, clients that were ahead of the snapshot miss changes silently: use it only
-for a copy that they cannot reach.
+The new cluster takes its first revision from the clock, so fencing tokens rise however often you restore. Data of a
+cluster that was not finalized at feature level 6 rises by 1000000000 instead, with a warning. The history is compacted, so
+watchers of the old cluster get a compaction error and list again. With --bump-revision=0, clients that were ahead of the
+snapshot miss changes silently: use it only for a copy that they cannot reach.
 
 Nothing is written until all of FILE is verified. If the command is interrupted, run it again.")]
 pub(crate) struct Restore {

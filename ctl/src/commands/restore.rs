@@ -11,14 +11,14 @@ use conclave_node::{
     datadir::{DataDirError, Origin},
     startup::{InitialMember, error::StartError},
 };
-use conclave_offline::restore::{Restore, RestoreFailed, Restored, Source, Stage};
+use conclave_offline::restore::{Restore, RestoreFailed, Restored, Source, Stage, amount_to_clock};
 use conclave_state::bump::Bump;
 
 use super::older_etcd;
 use crate::{
     cli::{self, Globals, NewMember},
     failure::{Failure, code},
-    print::{Format, Progress, emit, humanize, quote},
+    print::{Format, Progress, emit, humanize, quote, warn},
 };
 
 pub(super) fn run(globals: &Globals, flags: &cli::Restore) -> Result<(), Failure> {
@@ -98,6 +98,16 @@ pub(super) fn with_progress(
 
 /// Prints the result. `source` is the name by which the user knows the input.
 pub(super) fn report(format: Format, source: &str, options: &Restore, restored: &Restored) -> Result<(), Failure> {
+    if options.bump == Bump::ToClock && !restored.origin.bumps_to_clock {
+        warn(format_args!(
+            "the data is from a cluster that was not finalized, so every restore of it starts at revision {}. If its cluster \
+             has been restored or recovered since, fencing tokens would repeat. In that case, restore all members \
+             again with --bump-revision={}",
+            restored.origin.began,
+            amount_to_clock(restored.origin.revision)
+        ));
+    }
+
     match format {
         Format::Json => emit(json_report(restored).as_bytes()),
         _ => emit(text_report(source, restored, options).as_bytes()),

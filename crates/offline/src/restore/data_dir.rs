@@ -18,15 +18,15 @@ use conclave_node::{
 };
 use conclave_replica::log::{self, LogFailed, LogOptions, LogStore};
 use conclave_state::{
-    bump::Bump,
+    bump::{self, Bump},
     etcd_file::LoadOptions,
     members::Member,
     mvcc::Position,
     state::{BootstrapParams, Point, starting_position},
-    version,
+    version::{self, AgreedVersions},
 };
 use conclave_storage::{
-    engine::{EngineOptions, OpenError},
+    engine::{Batch, Engine, EngineOptions, OpenError},
     fs::RealIo,
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
@@ -177,7 +177,7 @@ impl Restore {
         let with_history = self.bump == Bump::By(0) || self.increments.is_some();
         let total = source.held.bytes;
         let options = LoadOptions { with_history, temp_dir: &self.data_dir };
-        let mut state = source.load(engine, options, &mut |at| progress(Stage::Writing, at, total))?;
+        let mut state = source.load(engine.clone(), options, &mut |at| progress(Stage::Writing, at, total))?;
         if let Some(increments) = &self.increments {
             increments.apply(&source.held.meta, &mut state)?;
         }
@@ -189,10 +189,13 @@ impl Restore {
             source.held.counts = census.counts();
         }
 
-        let bump = self.bump.at_level(version::cluster(&state.read_view().view).level);
+        if self.bump == Bump::ToClock {
+            allow_clock_bump(&engine, &source.held);
+        }
+        let bump = self.bump.at_level(version::cluster(&engine.view()).level);
         let (origin, initial) = self.derive_cluster(&source.held, &point, bump)?;
         state.rebootstrap(&BootstrapParams { members: initial.all.clone(), bump });
-        drop(state);
+        drop((state, engine));
         create_log(&building.log_dir(), log_id, (point.index, point.term), point.term)?;
         Ok(Restored {
             cluster: initial.cluster(),
@@ -236,6 +239,27 @@ impl Restore {
         let initial = InitialMembers::of(&self.initial, &self.name, &self.token, &origin)?;
         Ok((origin, initial))
     }
+}
+
+/// Raises the feature level to the one that the clock's bump needs, if the data has no level to keep for a rollback.
+///
+/// That is so for a file that etcd wrote, and for data whose cluster never agreed on a level. The new cluster would
+/// raise the level itself, but only once all of its members have started.
+fn allow_clock_bump(engine: &Engine, file: &SnapshotSummary) {
+    let is_from_etcd = file.setup.release.is_some();
+    if is_from_etcd || version::cluster(&engine.view()).level == AgreedVersions::FIRST.level {
+        let mut batch = Batch::new(engine.view());
+        version::require_level(&mut batch, bump::LEVEL);
+        engine.write(batch);
+    }
+}
+
+/// Returns the fixed bump that takes data at `revision` to where the clock's bump would take it now.
+#[must_use]
+pub fn amount_to_clock(revision: Revision) -> u64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let unix_ms = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
+    bump::target(revision, unix_ms).0.abs_diff(revision.0)
 }
 
 pub(super) fn unix_seconds_now() -> u64 {

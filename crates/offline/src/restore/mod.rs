@@ -51,7 +51,7 @@ mod recover;
 #[cfg(test)]
 mod tests;
 
-pub use data_dir::{Restore, RestoreFailed, Restored, Stage};
+pub use data_dir::{Restore, RestoreFailed, Restored, Stage, amount_to_clock};
 pub use etcd_dir::EtcdDir;
 pub use file::{BadFile, SnapshotSummary};
 pub use increment::{BadIncrement, Increments, MAX_INCREMENT_BYTES, Until, decode_increment, encode_increment};

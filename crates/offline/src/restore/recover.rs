@@ -32,7 +32,7 @@ use conclave_node::{
 };
 use conclave_replica::log::ReadError;
 use conclave_state::{
-    bump::Bump,
+    bump::{self, Bump},
     members::{self, Member},
     mvcc::Position,
     state::{BootstrapParams, State, Stop, starting_position},
@@ -43,7 +43,7 @@ use conclave_storage::{
     types::{ClusterId, LogIndex, MemberId, Revision, Term},
 };
 
-use super::data_dir::{RestoreFailed, create_log, unix_seconds_now};
+use super::data_dir::{RestoreFailed, amount_to_clock, create_log, unix_seconds_now};
 use crate::owner::OwnerGuard;
 
 /// Log bytes read and applied per batch.
@@ -221,6 +221,16 @@ impl Recovery {
         if !self.peers_checked {
             self.check_peers(&BTreeMap::new())?;
         }
+
+        // Data below the level of the clock's bump cannot leave it to the first leader. But unlike a restore, a recovery
+        // has only one member, and can read the clock itself.
+        let bump = match &self.progress {
+            Progress::NotStarted(offline) if bump == Bump::ToClock => {
+                let FinalState { position, level, .. } = FinalState::of(&offline.state);
+                if level < bump::LEVEL { Bump::By(amount_to_clock(position.revision)) } else { bump }
+            }
+            _ => bump,
+        };
 
         // Record the new IDs before anything changes. A repeated attempt uses the recorded ones and ignores `new_ids`.
         let new_ids = self.random_successor(bump);

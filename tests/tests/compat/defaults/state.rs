@@ -1,6 +1,6 @@
 //! History, snapshots and restores.
 
-use std::fs;
+use std::{fs, process::Command};
 
 use anyhow::{Context, Result, bail, ensure};
 use conclave_node::datadir::{RevisionAge, save_ages, saved_ages};
@@ -8,6 +8,7 @@ use conclave_storage::{fs::RealIo, types::ClusterId};
 use conclave_tests::{
     cluster::{Cluster, Layout, MemberAddresses, eventually},
     process::Kind,
+    release::Release,
 };
 use conclave_wire::etcdserverpb as pb;
 
@@ -197,6 +198,53 @@ async fn fencing_tokens_rise_across_restores_and_recoveries() -> Result<()> {
 
         ensure!(tokens.is_sorted_by(|earlier, later| earlier < later), "{origin:?}: {tokens:?}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn fencing_tokens_rise_across_restores_of_etcds_snapshot_while_a_member_is_absent() -> Result<()> {
+    let etcd = Cluster::start(Kind::Etcd, 1, 0)?;
+    let saved = overwrite(&etcd, 0).await?;
+    let file = etcd.dir().join("snapshot.db").display().to_string();
+    etcd.ctl(0, &["snapshot", "save", &file])?;
+
+    let mut tokens = Vec::new();
+    for _ in 0..2 {
+        let mut cluster = Cluster::plan(Kind::Conclave, 3, 0)?;
+        for member in [0, 1] {
+            ctl(&cluster, member, &format!("snapshot restore {file} {}", cluster.restore_flags(member)))?;
+        }
+        cluster.start_members(&[0, 1])?;
+        tokens.extend([token(&cluster).await?, token(&cluster).await?]);
+    }
+    ensure!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
+
+    let mut cluster = create(Origin::New, 1, &[]).await?;
+    ensure!(restore(&mut cluster, &format!("snapshot restore {file} --bump-revision=7")).await? == saved + 7);
+    Ok(())
+}
+
+#[tokio::test]
+async fn fencing_tokens_of_unfinalized_data_rise_with_the_printed_bump_and_in_a_recovery() -> Result<()> {
+    let mut cluster = create(Origin::New, 1, &[]).await?;
+    let mut tar = Command::new("tar");
+    ensure!(tar.arg("xzf").arg(Release::V0_6.fixture("data.tar.gz")).current_dir(cluster.dir()).status()?.success());
+    let command = "snapshot restore snapshot.etcd";
+    restore(&mut cluster, command).await?;
+    let mut tokens = vec![token(&cluster).await?];
+
+    let trial = cluster.conclavectl(0, &format!("{command} --data-dir=trial"))?.output()?;
+    let warning = String::from_utf8(trial.stderr)?;
+    let flag = warning.split_whitespace().find(|word| word.starts_with("--bump-revision=")).context("no warning")?;
+    tokens.extend([restore(&mut cluster, &format!("{command} {flag}")).await?, token(&cluster).await?]);
+
+    restore(&mut cluster, command).await?;
+    cluster.kill(0)?;
+    ensure!(cluster.recovery(0)?.status()?.success());
+    cluster.start_members(&[0])?;
+    tokens.push(token(&cluster).await?);
+
+    ensure!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
     Ok(())
 }
 
