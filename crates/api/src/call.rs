@@ -172,6 +172,10 @@ impl Call {
         let mut tally = Tally::start(&api, method, ticket_to_report, record.clone(), span);
 
         let mut metadata = api.check_call(method, parts, record).inspect_err(|status| tally.end(Err(status)))?;
+        // A nested call without a caller must stay without one, or another front end would get the anonymous user.
+        if !is_nested {
+            metadata.anonymous = api.begin_anonymous_call(method, &metadata, ticket.sender(), &parts.headers);
+        }
         metadata.connection_state = Some(connection.clone());
         metadata.ticket = Some(ticket);
         metadata.is_nested = is_nested;
@@ -459,7 +463,7 @@ impl Api {
             Method::AdminReplace => admin::replace(self, message, metadata).await,
             Method::AdminAddReadReplica => cluster::add_read_replica(self, message, metadata).await,
             Method::AdminReadReplicas => cluster::read_replicas(self, message).await,
-            Method::AdminInfo => admin::info(self, message),
+            Method::AdminInfo => admin::info(self, message, &metadata),
             Method::AdminFinalizeUpgrade => upgrade::finalize(self, message).await,
             Method::AdminDrain => admin::drain(self, message).await,
             Method::AdminCertificates => admin::certificates(self, message),

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use conclave_wire::etcdserverpb as pb;
+use conclave_wire::{conclave::admin::v1::AnonymousAccess, etcdserverpb as pb};
 use serde::Serialize;
 
 use crate::{Page, Tally};
@@ -93,6 +93,8 @@ pub struct MemberReport {
     pub is_draining: bool,
     /// Its version of Conclave. A status has only the version of etcd's API.
     pub release: Option<String>,
+    /// How it serves calls without credentials, if that is known.
+    pub anonymous_access: Option<AnonymousAccess>,
 }
 
 /// The results of the checks that go beyond each member's status, such as sampling keys. A field is empty if its check
@@ -191,6 +193,7 @@ impl MemberReport {
             due_index: 0,
             is_draining: false,
             release: None,
+            anonymous_access: None,
         }
     }
 

@@ -3,7 +3,7 @@
 import { once } from "node:events";
 import { setTimeout } from "node:timers/promises";
 import { acquireMarker } from "./marker.js";
-import { ignore, renew, repeat, TTL_SECONDS } from "./renewal.js";
+import { ignore, inTime, renew, repeat, TTL_SECONDS } from "./renewal.js";
 
 /**
  * @typedef {object} Term One period of holding a lock.
@@ -60,7 +60,7 @@ export async function lead(client, name, value, work, stop = new AbortController
  */
 export async function acquire(client, name, value, stop = new AbortController().signal) {
   const asked = performance.now();
-  const { ID: lease } = await client.leaseClient.leaseGrant({ TTL: TTL_SECONDS });
+  const { ID: lease } = await inTime(client.leaseClient.leaseGrant({ TTL: TTL_SECONDS }));
   const key = `${name}/${BigInt(lease).toString(16)}`;
 
   const ended = new AbortController();
@@ -75,7 +75,7 @@ export async function acquire(client, name, value, stop = new AbortController().
   const cleanups = [() => stop.removeEventListener("abort", onStop), repeat(renewLease, onDeadline, asked)];
   async function release() {
     for (const cleanup of cleanups) cleanup();
-    await client.leaseClient.leaseRevoke({ ID: lease }).catch(ignore);
+    await inTime(client.leaseClient.leaseRevoke({ ID: lease })).catch(ignore);
   }
 
   const first = new AbortController();
@@ -89,7 +89,7 @@ export async function acquire(client, name, value, stop = new AbortController().
   }
 
   try {
-    await client.put(key).value(value).lease(lease);
+    await inTime(client.put(key).value(value).lease(lease).exec());
     // The watch reports a deletion at once. The repeated read covers a watch that has failed or is silent.
     const watcher = client.watch().prefix(`${name}/`).only("delete").watcher();
     for (const event of ["connected", "data"]) watcher.on(event, () => readQueue().catch(ignore));

@@ -3,7 +3,7 @@
 
 import { createHash } from "node:crypto";
 import { setTimeout } from "node:timers/promises";
-import { ignore, renew, repeat, TTL_SECONDS } from "./renewal.js";
+import { ignore, inTime, renew, repeat, TTL_SECONDS } from "./renewal.js";
 
 /**
  * Waits for the previous work to end, for at most one TTL. Returns a function that lets the next work start.
@@ -34,7 +34,7 @@ export async function acquireMarker(client, name, signal) {
 
   const limit = performance.now() + TTL_SECONDS * 1_000;
   while (!isOwned && !signal.aborted && performance.now() < limit) {
-    await refresh().catch(ignore);
+    await inTime(refresh()).catch(ignore);
     if (!isOwned) await setTimeout(100);
   }
 
@@ -45,6 +45,6 @@ export async function acquireMarker(client, name, signal) {
   return async () => {
     isReleased = true;
     stopRefreshing();
-    if (isOwned) await leases.leaseRevoke({ ID }).catch(ignore);
+    if (isOwned) await inTime(leases.leaseRevoke({ ID })).catch(ignore);
   };
 }

@@ -7,6 +7,24 @@ export const TTL_SECONDS = 10;
 const DEADLINE_MS = 7_000;
 const INTERVAL_MS = 2_000;
 const RETRY_MS = 500;
+/** Leaves the client time to try a second member. */
+const CALL_MS = 5_000;
+
+/**
+ * Fails if `call` takes too long. The client's deadline covers only one attempt, and neither its retries nor its logins.
+ *
+ * @template T
+ * @param {PromiseLike<T>} call
+ * @returns {Promise<T>}
+ */
+export function inTime(call) {
+  return new Promise((resolve, reject) => {
+    const timer = setTimeout(() => reject(new Error("no member has responded in time")), CALL_MS);
+    Promise.resolve(call)
+      .then(resolve, reject)
+      .finally(() => clearTimeout(timer));
+  });
+}
 
 /**
  * Repeats `step`, and calls `onDeadline` if it has not succeeded for too long. An attempt does not wait for the one

@@ -374,6 +374,9 @@ flags! {
             "Also accept TLS clients without a certificate, so that they can log in with a password. They are not served while authentication is off.";
         "allow-anonymous-status" Bool, "false", Works,
             "Serve the member list and the status without a user while authentication is on, for clients of etcd 3.4 and 3.5.";
+        "anonymous-user" Text, "", Works,
+            "Serve gRPC and JSON calls without credentials as this user, while a running cluster's clients get their \
+             passwords. It does not apply to the console or to other protocols. Empty refuses such calls while authentication is on.";
         "initial-root-password" Text, "", Works,
             "If authentication is off at the start, give root this password and enable it before serving clients. Prefer the variable.";
         "oidc-issuer" Text, "", Works,

@@ -331,6 +331,7 @@ pub fn read(
     }
     let config = check(provided).map_err(StartError::rejected)?;
     config.check_cert_auth().map_err(StartError::rejected)?;
+    config.check_anonymous_user().map_err(StartError::rejected)?;
     if config.dev {
         dev::check_listeners(&config).map_err(StartError::rejected)?;
     }

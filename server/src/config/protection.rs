@@ -44,6 +44,31 @@ impl Config {
         check_listeners(&self.tls.peer, &Vec::from_iter(&self.listen_peer), false)
     }
 
+    pub(super) fn check_anonymous_user(&self) -> Result<(), String> {
+        if self.tokens.anonymous_user.is_none() {
+            return Ok(());
+        }
+        if !self.tls.pre_auth.users.is_empty() {
+            return Err(
+                "--anonymous-user has no effect beside --pre-auth-users, which keeps out every client without \
+                        credentials: remove one of them"
+                    .to_owned(),
+            );
+        }
+        match self.url_that_bypasses_zookeeper_logins() {
+            Some(url) => Err(format!(
+                "--zookeeper-require-auth is set, but --anonymous-user could let any caller of {url} read every znode: \
+                 remove one of them, require client certificates, or listen for clients on a loopback address"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether every peer listener demands a certificate from its callers.
+    pub(crate) fn requires_peer_certificates(&self) -> bool {
+        self.tls.peer.requires_client_cert() && self.listen_peer.iter().all(Endpoint::tls)
+    }
+
     /// Returns whether the configuration asks for protection that only authentication provides.
     pub(crate) fn expects_auth(&self) -> bool {
         !self.initial_root_password.is_empty() || self.reason_to_require_auth().is_some()
@@ -58,12 +83,16 @@ impl Config {
             ));
         }
 
-        let requires_logins = !self.zookeeper.listen.is_empty() && !self.zookeeper.options.required_schemes.is_empty();
-        let url = self.url_open_to_strangers().filter(|_| requires_logins)?;
+        let url = self.url_that_bypasses_zookeeper_logins()?;
         Some(format!(
             "--zookeeper-require-auth is set, but authentication is off, so any caller of {url} could read every znode: \
              set --{ROOT_PASSWORD_FLAG}, require client certificates, or listen for clients on a loopback address"
         ))
+    }
+
+    fn url_that_bypasses_zookeeper_logins(&self) -> Option<&Endpoint> {
+        let requires_logins = !self.zookeeper.listen.is_empty() && !self.zookeeper.options.required_schemes.is_empty();
+        self.url_open_to_strangers().filter(|_| requires_logins)
     }
 
     /// Returns a URL at which other hosts have full access while authentication is off.
@@ -204,7 +233,18 @@ mod tests {
         ] {
             let config = parse(&format!("{TLS} {LOGINS} {flags}"), &[])?;
             assert_eq!(config.reason_to_require_auth().is_some(), is_open, "{flags}");
+
+            let anonymous = parse(&format!("{TLS} {LOGINS} {flags}"), &[("CONCLAVE_ANONYMOUS_USER", "root")]);
+            assert_outcome(anonymous, if is_open { "--anonymous-user could let any caller" } else { "" }, flags);
         }
         Ok(())
+    }
+
+    #[test]
+    fn the_anonymous_user_is_refused_where_it_would_have_no_effect() {
+        let flags =
+            "--client-cert-auth --trusted-ca-file=c --listen-client-urls=https://0.0.0.0:1 --anonymous-user=root";
+        assert_outcome(parse(&format!("{TLS} {flags}"), &[]), "", "alone");
+        assert_outcome(parse(&format!("{TLS} {flags} --pre-auth-users=root"), &[]), "has no effect", "both");
     }
 }

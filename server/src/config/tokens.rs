@@ -18,6 +18,8 @@ pub struct TokensConfig {
     pub issuers: Vec<Source>,
     /// The member list and the status need no token.
     pub allow_anonymous_status: bool,
+    /// The user of gRPC and JSON calls without credentials.
+    pub anonymous_user: Option<String>,
     /// The flag or variable that would require logins, but is given beside a configuration file.
     pub(super) ignored_login_setting: Option<IgnoredSetting>,
 }
@@ -27,6 +29,7 @@ pub(super) fn check(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Res
         jwt: parse(&values.text("auth-token"), messages)?,
         issuers: oidc::check(values)?,
         allow_anonymous_status: values.boolean("allow-anonymous-status"),
+        anonymous_user: Some(values.text("anonymous-user")).filter(|user| !user.is_empty()),
         ignored_login_setting: values.provided.ignored_login_setting.clone(),
     })
 }

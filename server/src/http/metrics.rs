@@ -6,6 +6,7 @@ use conclave_net::tls::{Certificates, Loaded};
 use conclave_node::{
     handle::Handle,
     metrics::{self, AuditCounters, CheckCounters, DropReason, Kind, Text},
+    peers::membership::MemberList,
     runtime::stats::{BUCKETS_US, Histogram, ROUND_TRIPS_US, Traffic},
 };
 use conclave_replica::throttle::WorkClass;
@@ -149,6 +150,10 @@ fn settings(text: &mut Text, handle: &Handle, shared: &Shared) {
 
     let help = "1 if authentication is off although this member has a root password or requires ZooKeeper logins.";
     gauge("conclave_auth_missing", help, shared.expects_auth && !store.is_auth_enabled);
+
+    let is_protected = shared.requires_peer_certificates || MemberList::of(&store).is_guarded;
+    let help = "1 if authentication is on, but the peer port admits any caller until the upgrade is finalized.";
+    gauge("conclave_peer_port_unguarded", help, store.is_auth_enabled && !is_protected);
 
     let lacks_user = match &shared.registry.options().anonymous_user {
         Some(user) => auth::user(&store.view, user).is_none(),

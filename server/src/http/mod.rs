@@ -79,6 +79,7 @@ pub struct Shared {
     pub shares_status: bool,
     /// The configuration asks for protection that only authentication provides.
     pub expects_auth: bool,
+    pub requires_peer_certificates: bool,
     /// The member compacts history by itself.
     pub compacts_history: bool,
     /// Keeps the pages that are meant for members from other callers.

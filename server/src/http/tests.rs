@@ -43,6 +43,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
             profiles: false,
             shares_status: false,
             expects_auth: false,
+            requires_peer_certificates: false,
             compacts_history: true,
             peer_guard: Arc::new(crate::peer::Guard::in_test()),
             lock_clients: Arc::default(),

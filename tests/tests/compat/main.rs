@@ -1,5 +1,6 @@
 //! Compatibility with etcd, its tools, third-party clients and earlier releases of Conclave.
 
+mod adding_passwords;
 mod applications;
 mod binary_swap;
 mod certificate_forms;

@@ -12,14 +12,15 @@ use std::{
 };
 
 use conclave_node::metrics::{Kind, Text};
-use conclave_state::error::Error;
+use conclave_state::{error::Error, mvcc::ReadView};
+use conclave_wire::conclave::admin::v1::AnonymousAccess;
 
 use super::{
     activity::Activity,
     counts::Counts,
     request::{Completed, Protocol, Sender},
 };
-use crate::policy::{audit::Audit, user_rates::UserRateLimiter};
+use crate::policy::{anonymous::AnonymousUser, audit::Audit, user_rates::UserRateLimiter};
 
 pub struct Admission {
     rates: UserRateLimiter,
@@ -31,6 +32,7 @@ pub struct Admission {
     /// waiting requests can hold there, in bytes.
     pub(crate) unread: AtomicUsize,
     pub(crate) activity: Activity,
+    pub(crate) anonymous_user: Option<Arc<AnonymousUser>>,
 }
 
 /// Counts a request as waiting for memory until dropped.
@@ -61,7 +63,20 @@ impl Admission {
             memory_waiters: AtomicU64::new(0),
             unread: AtomicUsize::new(0),
             activity: Activity::default(),
+            anonymous_user: None,
         }
+    }
+
+    /// Serves gRPC and JSON calls without credentials as the user `name`.
+    #[must_use]
+    pub fn with_anonymous_user(self, name: Option<String>) -> Self {
+        Self { anonymous_user: name.map(|name| Arc::new(AnonymousUser::new(name))), ..self }
+    }
+
+    /// Describes the anonymous user without its clients, or returns `None` if the member has none.
+    #[must_use]
+    pub fn anonymous_access(&self, view: &ReadView) -> Option<AnonymousAccess> {
+        self.anonymous_user.as_ref().map(|user| user.describe(view))
     }
 
     /// Charges one request to an authenticated user. All protocols draw on the same allowance.

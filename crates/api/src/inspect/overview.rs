@@ -158,6 +158,7 @@ fn member_report(member: etcdserverpb::Member, probed: &Probed, cluster: &Cluste
                 page: Some(Page::parse(&sample.metrics)),
                 due_index: sample.due_index,
                 is_draining: sample.draining,
+                anonymous_access: Some(sample.anonymous_access.clone().unwrap_or_default()),
                 release: Some(sample.version.clone()),
                 clock_offset: Some((min_offset, max_offset)),
                 ..MemberReport::new(member, Ok(sample.status.clone().unwrap_or_default()))

@@ -21,6 +21,7 @@ use crate::{
     Api,
     admission::ticket::Ticket,
     policy::{
+        anonymous::AnonymousCall,
         audit::Record,
         fairness::{ConnectionState, Portion},
         identification::Credential,
@@ -58,6 +59,8 @@ pub(crate) struct Metadata {
     pub(crate) certificate_user: Option<String>,
     /// The client is served only while authentication is on (`policy::pre_auth`).
     pub(crate) needs_auth: bool,
+    /// Set if the call has no credentials and is served as the anonymous user (`policy::anonymous`).
+    pub(crate) anonymous: Option<Rc<AnonymousCall>>,
     /// The sender and the cost of the request. `None` for a check that belongs to no call.
     pub(crate) ticket: Option<Rc<Ticket>>,
     /// The call is part of another front end's request, which was already counted and charged to its user's rate.

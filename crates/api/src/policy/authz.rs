@@ -102,13 +102,18 @@ impl Api {
         self.handle.published().load().is_auth_enabled
     }
 
+    /// Whether `--allow-anonymous-status` serves `method` to every caller.
+    pub(super) fn is_public(&self, method: Method) -> bool {
+        self.limits.allow_anonymous_status && matches!(method, Method::MemberList | Method::Status)
+    }
+
     /// Waits until the member is ready for `method`. Then runs the checks that do not depend on the request, and stores
     /// the caller in `metadata` for proposals.
     pub(crate) async fn authorize_method(&self, method: Method, metadata: &mut Metadata) -> Result<(), Status> {
         if !self.handle.readiness().is_open() {
             Box::pin(self.wait_until_ready(method, metadata)).await?;
         }
-        if self.limits.allow_anonymous_status && matches!(method, Method::MemberList | Method::Status) {
+        if self.is_public(method) {
             // This only names the user for the audit log and load reports. An invalid token is no error: Patroni lists
             // the members with its old token to find one where it can log in again.
             let _ = self.authorize_in_view(&self.handle.read_view(), metadata, &Request::Open);
@@ -132,14 +137,16 @@ impl Api {
         Ok(())
     }
 
-    /// Authorizes a request and returns the caller to propose it for, or `None` if authentication is disabled.
-    /// Also charges the request to the rate limits, and records it for load reports and the audit log.
+    /// Authorizes a request and returns the caller to propose it for. While authentication is disabled, only an
+    /// anonymous call has one. Also charges the request to the rate limits, and records it for load reports and the
+    /// audit log.
     pub(crate) async fn permit(&self, metadata: &Metadata, request: &Request<'_>) -> Result<Option<Caller>, Error> {
         let caller = if self.is_auth_enabled() {
             // Boxed, to keep the future small when authentication is disabled.
             Box::pin(self.permit_with_auth(metadata, request)).await
         } else {
-            without_auth(metadata)
+            // Authentication may be enabled before the entry is applied, or while the call waits.
+            without_auth(metadata).map(|_| metadata.anonymous.as_ref().map(|call| call.caller()))
         };
         self.count_activity(metadata, request);
 
@@ -201,7 +208,7 @@ impl Api {
             && !metadata.is_nested
             && let Some(ticket) = &metadata.ticket
         {
-            if let Ok(Some(caller)) = self.caller(&self.handle.read_view(), metadata) {
+            if let Ok(Some(caller)) = self.caller_or_anonymous(&self.handle.read_view(), metadata) {
                 ticket.identify(&caller.user);
             }
             ticket.count_access(&self.admission, &[], is_write);
@@ -211,7 +218,7 @@ impl Api {
     /// Names the sender of a call for load reports. The user is empty without valid credentials.
     pub(crate) fn client(&self, metadata: &Metadata) -> Client {
         let Some(ticket) = &metadata.ticket else { return Client::default() };
-        if let Ok(Some(caller)) = self.caller(&self.handle.read_view(), metadata) {
+        if let Ok(Some(caller)) = self.caller_or_anonymous(&self.handle.read_view(), metadata) {
             ticket.identify(&caller.user);
         }
         ticket.sender().into()
@@ -314,7 +321,7 @@ impl Api {
         metadata: &Metadata,
         request: &Request<'_>,
     ) -> Result<Option<Caller>, Error> {
-        let caller = self.caller(view, metadata)?;
+        let caller = self.caller_or_anonymous(view, metadata)?;
         if let Some(record) = &metadata.audit_record {
             record.record_caller(caller.as_ref());
         }

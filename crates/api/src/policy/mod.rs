@@ -6,6 +6,7 @@
 
 pub(crate) mod accepted_passwords;
 pub(crate) mod all_services;
+pub(crate) mod anonymous;
 pub(crate) mod audit;
 pub(crate) mod auth_changes;
 pub(crate) mod authz;

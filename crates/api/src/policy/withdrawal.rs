@@ -33,6 +33,9 @@ pub(crate) fn admitted_account(
         return without_auth(metadata).map(|_| None);
     }
 
+    if metadata.anonymous.as_ref().is_some_and(|call| !call.has_user_in(view)) {
+        return Err(Error::LoginOutdated);
+    }
     let caller = caller.ok_or(Error::LoginOutdated)?;
     let account = current_account(view, metadata, caller);
     account.map(Some).map_err(|error| if metadata.bound_user().is_some() { error } else { Error::LoginOutdated })
@@ -45,7 +48,7 @@ impl Api {
         if admitted_account(&view, metadata, metadata.caller.as_ref())?.is_none() {
             return Ok(());
         }
-        state::authorize(&view.view, self.caller(&view, metadata)?.as_ref(), request)
+        state::authorize(&view.view, self.caller_or_anonymous(&view, metadata)?.as_ref(), request)
     }
 
     /// Completes when [`Self::check_access`] fails.

@@ -110,13 +110,17 @@ pub(crate) async fn replace(api: &Api, message: Bytes, metadata: Metadata) -> Re
     Ok(codec::encode(&response))
 }
 
-pub(crate) fn info(api: &Api, message: Bytes) -> Result<Bytes, Status> {
+pub(crate) fn info(api: &Api, message: Bytes, metadata: &Metadata) -> Result<Bytes, Status> {
     let _: pb::InfoRequest = codec::decode(message)?;
     let status = api.handle.status();
     let size = api.handle.size();
     let store = api.handle.read_view();
     let position = store.position;
     let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
+    let anonymous_access = api.admission.anonymous_user.as_ref().map(|user| {
+        let is_root = state::authorize(&store.view, metadata.caller.as_ref(), &state::Request::Root).is_ok();
+        pb::AnonymousAccess { clients: is_root.then(|| user.clients()), ..user.describe(&store) }
+    });
     let response = pb::InfoResponse {
         header: Some(api.current_header()),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -137,6 +141,7 @@ pub(crate) fn info(api: &Api, message: Bytes) -> Result<Bytes, Status> {
         finalizable_level: version::finalizable_level(&store.view).unwrap_or(0),
         due_index: api.handle.due_index().0,
         expired_certificates: expired_certificates(api).map(str::to_owned).collect(),
+        anonymous_access,
     };
     Ok(codec::encode(&response))
 }

@@ -28,6 +28,7 @@ use crate::{
         status::Status,
     },
     policy::{
+        anonymous::is_anonymous,
         authz::Consistency,
         budget::{BuildError, UNKNOWN_REPLY_BYTES},
     },
@@ -80,8 +81,9 @@ async fn grant_ms(
     // The ID is chosen before proposing, so that all members grant the same one.
     let id = match id {
         ANY_ID if idempotency.is_empty() => random_positive_id(),
-        // A retry must ask for the same ID, so derive it from the idempotency key.
-        ANY_ID => state::lease_id_for(caller.as_ref(), &idempotency).0,
+        // A retry must ask for the same ID, so derive it from the idempotency key. The anonymous user is left out,
+        // because the retry may reach a member without one.
+        ANY_ID => state::lease_id_for(caller.as_ref().filter(|caller| !is_anonymous(caller)), &idempotency).0,
         id => id,
     };
     let command = command::Kind::LeaseGrant(LeaseGrant { id, ttl_ms });

@@ -38,7 +38,7 @@ pub(crate) async fn range_stream(
     state::check_range_stream(&request)?;
     let requested = Request::Range { key: &request.key, range_end: &request.range_end };
     let view = api.permit_read(&metadata, Consistency::serializable_if(request.serializable), &requested).await?;
-    metadata.caller = api.caller(&view, &metadata)?;
+    metadata.caller = api.caller_or_anonymous(&view, &metadata)?;
     api.while_permitted(&metadata, &requested, send_range(api, &request, view, out)).await
 }
 

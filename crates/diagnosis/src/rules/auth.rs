@@ -2,7 +2,7 @@
 
 use super::{
     super::{ClusterReport, Finding, MemberReport, Severity, name},
-    finding,
+    finding, needing_quorum,
 };
 
 /// A member checks this only when it starts, and authentication can be disabled later.
@@ -38,4 +38,28 @@ pub(super) fn anonymous_user(report: &ClusterReport) -> Vec<Finding> {
         )
     };
     report.members.iter().filter(lacks_user).map(describe).collect()
+}
+
+/// Passwords close the peer port only from a feature level on, which an upgraded cluster reaches when it is finalized.
+pub(super) fn open_peer_port(report: &ClusterReport) -> Vec<Finding> {
+    let is_open = |member: &&MemberReport| {
+        member.page.as_ref().and_then(|page| page.value("conclave_peer_port_unguarded")) == Some(1.0)
+    };
+    let names: Vec<_> = report.members.iter().filter(is_open).map(|member| name(&member.member)).collect();
+    if names.is_empty() {
+        return Vec::new();
+    }
+
+    let step = if report.finalizable_level.is_some() {
+        needing_quorum(report, "run `conclavectl upgrade finalize`, which rules out a rollback".to_owned())
+    } else {
+        "start every member with this version, and then finalize the upgrade if one is pending".to_owned()
+    };
+    vec![finding(
+        "peer-port-open",
+        Severity::Warning,
+        format!("the peer port of {} stays open despite passwords, until the upgrade is finalized", names.join(", ")),
+        "any host that reaches it can act as a member, and so read and change all data",
+        format!("{step}. Until then, keep other hosts away from that port, or require peer certificates"),
+    )]
 }

@@ -5,6 +5,7 @@
 //! - Each rule is a pure function of the cluster report, and ignores missing data.
 //! - A remedy works in the state that it is shown for. `tests/tests/cluster/advice` runs each of its commands.
 
+mod anonymous;
 mod auth;
 mod cluster;
 mod data;
@@ -41,6 +42,10 @@ const RULES: &[Rule] = &[
     data::users,
     auth::missing,
     auth::anonymous_user,
+    auth::open_peer_port,
+    anonymous::flag,
+    anonymous::members_without_flag,
+    anonymous::clients,
 ];
 
 /// Returns all findings, most severe first.

@@ -200,6 +200,7 @@ impl Probe {
             is_draining: info.draining,
             expired_certificates: info.expired_certificates,
             release: Some(info.version),
+            anonymous_access: Some(info.anonymous_access.unwrap_or_default()),
             ..report
         }
     }

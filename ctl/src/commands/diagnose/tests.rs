@@ -309,3 +309,30 @@ fn findings_are_not_duplicated() {
     let found = findings(&nobody);
     assert_eq!((found.len(), found[0].rule, found[0].severity), (1, "endpoint", Severity::Error), "{found:?}");
 }
+
+#[test]
+fn anonymous_clients_are_merged_across_members_and_split_by_age() {
+    use conclave_wire::conclave::admin::v1::{AnonymousAccess, AnonymousClient, AnonymousClients};
+
+    let client =
+        |address: &str, idle_seconds| AnonymousClient { address: address.into(), program: "p".into(), idle_seconds };
+    let access = |seen| AnonymousAccess {
+        user: "root".into(),
+        user_missing: false,
+        clients: Some(AnonymousClients { seen, incomplete: false }),
+    };
+    let mut report = healthy_report();
+    report.members[0].anonymous_access = Some(access(vec![client("a", 600), client("b", 180)]));
+    report.members[1].anonymous_access = Some(access(vec![client("a", 0)]));
+
+    let descriptions: Vec<_> = findings(&report).into_iter().map(|finding| finding.description).collect();
+    assert_eq!(
+        descriptions,
+        [
+            "--anonymous-user=root is set on m1, m2",
+            "clients without credentials in the last minute: a (p)",
+            "not all clients without credentials are known for m3",
+            "earlier clients without credentials: b (p) 3 min ago",
+        ]
+    );
+}

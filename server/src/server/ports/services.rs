@@ -67,7 +67,8 @@ fn start_admission(config: &Config, audit_counters: Option<&Arc<AuditCounters>>)
         (Some(audit), Some(counts)) => Some(start_audit(audit, counts)?),
         _ => None,
     };
-    Ok(Arc::new(Admission::new(config.limits.requests_per_user, config.log.slow_call, audit)))
+    let admission = Admission::new(config.limits.requests_per_user, config.log.slow_call, audit);
+    Ok(Arc::new(admission.with_anonymous_user(config.tokens.anonymous_user.clone())))
 }
 
 /// Returns the labels of a method's metrics.
@@ -128,6 +129,7 @@ impl Services {
             profiles: config.http.profiles,
             shares_status: config.shares_status(),
             expects_auth: config.expects_auth(),
+            requires_peer_certificates: config.requires_peer_certificates(),
             compacts_history: config.compaction.is_automatic(config.quota_bytes),
             peer_guard: Arc::clone(peer_guard),
             lock_clients: Arc::default(),

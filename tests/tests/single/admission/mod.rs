@@ -1,5 +1,6 @@
 //! The same rules hold for the clients of every protocol.
 
+mod anonymous_user;
 mod clients;
 mod floods;
 mod policies;

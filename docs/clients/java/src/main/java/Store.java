@@ -1,10 +1,20 @@
 import io.etcd.jetcd.ByteSequence;
 import io.etcd.jetcd.Client;
+import io.etcd.jetcd.api.AuthenticateResponse;
 import io.etcd.jetcd.common.exception.ErrorCode;
 import io.etcd.jetcd.common.exception.EtcdException;
 import io.etcd.jetcd.lease.LeaseKeepAliveResponse;
 import io.etcd.jetcd.support.CloseableClient;
 import io.etcd.jetcd.support.Observers;
+import io.grpc.CallOptions;
+import io.grpc.Channel;
+import io.grpc.ClientCall;
+import io.grpc.ClientInterceptor;
+import io.grpc.ForwardingClientCall.SimpleForwardingClientCall;
+import io.grpc.ForwardingClientCallListener.SimpleForwardingClientCallListener;
+import io.grpc.Metadata;
+import io.grpc.MethodDescriptor;
+import io.grpc.Status;
 import java.io.File;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
@@ -36,7 +46,42 @@ final class Store {
                 }
             });
         }
+        String user = environment.getOrDefault("ETCDCTL_USER", "");
+        if (!user.isEmpty()) {
+            String password = environment.get("ETCDCTL_PASSWORD");
+            String[] login = password == null ? user.split(":", 2) : new String[] {user, password};
+            if (login.length < 2) {
+                throw new IllegalArgumentException("ETCDCTL_USER must be NAME:PASSWORD, unless ETCDCTL_PASSWORD is set");
+            }
+            builder.user(bytes(login[0])).password(bytes(login[1])).authInterceptors(new AcceptAuthOff());
+        }
         return builder.build();
+    }
+
+    /**
+     * While authentication is off, a login fails, and the client would then fail every call. This gives it a token that is
+     * ignored for now. Once authentication is on, that token is invalid, and the client logs in again.
+     */
+    private static final class AcceptAuthOff implements ClientInterceptor {
+        @Override
+        public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
+            return new SimpleForwardingClientCall<>(next.newCall(method, options)) {
+                @Override
+                public void start(Listener<R> listener, Metadata headers) {
+                    super.start(new SimpleForwardingClientCallListener<>(listener) {
+                        @Override
+                        @SuppressWarnings("unchecked")
+                        public void onClose(Status status, Metadata trailers) {
+                            boolean isOff = "etcdserver: authentication is not enabled".equals(status.getDescription());
+                            if (isOff) {
+                                onMessage((R) AuthenticateResponse.newBuilder().setToken("none").build());
+                            }
+                            super.onClose(isOff ? Status.OK : status, trailers);
+                        }
+                    }, headers);
+                }
+            };
+        }
     }
 
     /** A lease that is renewed until the session is closed. What hangs on it goes with it. */
