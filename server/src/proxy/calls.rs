@@ -11,24 +11,27 @@
 //! A proxy may have a *namespace*, a key prefix that its clients do not see. It then adds the prefix to the keys in
 //! requests, strips it from those in responses, and refuses the calls for which it cannot do so.
 
-use std::{cell::Cell, rc::Rc};
+use std::{cell::Cell, convert::Infallible, rc::Rc};
 
-use bytes::Bytes;
-use conclave_api::{Shape, Status};
+use bytes::{Bytes, BytesMut};
+use conclave_api::{Shape, Status, ok_trailers};
 use conclave_state::error::Code;
 use conclave_wire::etcdserverpb::{self as pb, request_op::Request as Operation};
 use http::{HeaderMap, Request, Response, request::Parts};
+use http_body::Frame;
+use http_body_util::StreamBody;
 use prost::Message;
 
 use super::{
     cache::{Range, ResponseCache},
     caller::CallerKey,
+    clients::{Account, LARGE_MESSAGE_BYTES},
     feeds::{self, Feeds},
     namespace::Namespace,
     registry::Registry,
     renewals::{self, KeepAliveBody, Renewals},
     stream::WatchBody,
-    upstream::{Upstream, UpstreamBody, UpstreamResponse},
+    upstream::{Upstream, UpstreamBody},
 };
 use crate::transport::{self, Body, Incoming, Messages};
 
@@ -113,7 +116,12 @@ impl Proxy {
     }
 
     /// Handles a gRPC call. `seen` belongs to its connection.
-    pub async fn call(self: Rc<Self>, request: Request<Incoming>, seen: HighestRevision) -> Response<Body> {
+    pub async fn call(
+        self: Rc<Self>,
+        request: Request<Incoming>,
+        seen: HighestRevision,
+        account: Rc<Account>,
+    ) -> Response<Body> {
         let path = request.uri().path();
         let is_kv = matches!(path, RANGE | PUT | DELETE_RANGE | TXN);
         let returns_lease_keys = !self.namespace.is_empty() && path == TIME_TO_LIVE;
@@ -128,6 +136,7 @@ impl Proxy {
                 CallerKey::of(&parts.headers),
                 body,
                 transport::encoding(&parts.headers),
+                account,
             )));
         }
         if path == renewals::KEEP_ALIVE_PATH {
@@ -143,37 +152,47 @@ impl Proxy {
         }
         if is_kv || returns_lease_keys {
             let (parts, body) = request.into_parts();
-            return respond(self.intercept(&parts, body, &seen).await);
+            return respond(self.intercept(&parts, body, &seen, account).await);
         }
-        if self.namespace.is_empty() { self.forward(request).await } else { self.call_in_namespace(request).await }
+        if self.namespace.is_empty() {
+            self.forward(request, account).await
+        } else {
+            self.call_in_namespace(request, account).await
+        }
     }
 
     /// Forwards the request and response unchanged.
-    pub(super) async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
+    pub(super) async fn forward(&self, request: Request<Incoming>, account: Rc<Account>) -> Response<Body> {
         let (parts, body) = request.into_parts();
-        match self.upstream.send(parts.uri.path(), &parts.headers, UpstreamBody::Passed(body)).await {
-            Ok(response) => response.map(UpstreamResponse::body),
+        match self.upstream.send(parts.uri.path(), &parts.headers, UpstreamBody::Passed(body), account).await {
+            Ok(response) => response.map(Body::other),
             Err(status) => transport::rejection(&status),
         }
     }
 
     /// Handles a unary call that concerns the cache or the namespace.
-    async fn intercept(&self, parts: &Parts, body: Incoming, seen: &HighestRevision) -> Result<Bytes, Status> {
+    async fn intercept(
+        &self,
+        parts: &Parts,
+        body: Incoming,
+        seen: &HighestRevision,
+        account: Rc<Account>,
+    ) -> Result<Bytes, Status> {
         let encoding = transport::encoding(&parts.headers);
         let mut messages = Messages::new(body, self.options.max_send_bytes, encoding, Shape::Unary);
         let message = messages.next().await?.ok_or(Status::new(Code::Unknown, "EOF"))?;
         let path = parts.uri.path();
         if path == RANGE {
-            return self.range(&parts.headers, conclave_api::decode(message)?, seen).await;
+            return self.range(&parts.headers, conclave_api::decode(message)?, seen, account).await;
         }
 
         let message = self.add_namespace(path, message)?;
         let written = written_ranges(path, &message)?;
         let is_read_only_txn = path == TXN && written.is_empty();
         let reply = if is_read_only_txn {
-            self.read(path, &parts.headers, message, seen).await
+            self.read(path, &parts.headers, message, seen, account).await
         } else {
-            self.send_request(path, &parts.headers, message).await
+            self.send_request(path, &parts.headers, message, account).await
         };
 
         // A failed write may still have been applied, so it invalidates cached responses too.
@@ -183,8 +202,14 @@ impl Proxy {
         self.strip_namespace(path, reply?)
     }
 
-    async fn send_request(&self, path: &str, headers: &HeaderMap, message: Bytes) -> Result<Bytes, Status> {
-        self.upstream.unary(path, headers, message, self.options.max_receive_bytes).await
+    pub(super) async fn send_request(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        message: Bytes,
+        account: Rc<Account>,
+    ) -> Result<Bytes, Status> {
+        self.upstream.unary(path, headers, message, self.options.max_receive_bytes, account).await
     }
 
     /// Makes a read-only call. With [`Options::ordered`], the response's revision is at least the highest that the
@@ -195,11 +220,12 @@ impl Proxy {
         headers: &HeaderMap,
         message: Bytes,
         seen: &HighestRevision,
+        account: Rc<Account>,
     ) -> Result<Bytes, Status> {
         let min_revision = seen.revision();
         // Members are chosen round-robin, so each retry goes to another one.
         for _ in 0..self.upstream.count().max(1) {
-            let reply = self.send_request(path, headers, message.clone()).await?;
+            let reply = self.send_request(path, headers, message.clone(), Rc::clone(&account)).await?;
             if !self.options.ordered || revision_of(&reply) >= min_revision {
                 return Ok(reply);
             }
@@ -212,6 +238,7 @@ impl Proxy {
         headers: &HeaderMap,
         mut request: pb::RangeRequest,
         seen: &HighestRevision,
+        account: Rc<Account>,
     ) -> Result<Bytes, Status> {
         self.namespace.prefix_range(&mut request.key, &mut request.range_end);
         let message = Bytes::from(request.encode_to_vec());
@@ -227,7 +254,7 @@ impl Proxy {
             return Ok(response);
         }
 
-        let reply = self.read(RANGE, headers, message, seen).await?;
+        let reply = self.read(RANGE, headers, message, seen, account).await?;
         let revision = revision_of(&reply);
         seen.observe(revision);
         let reply = self.strip_namespace(RANGE, reply)?;
@@ -310,6 +337,13 @@ pub(super) fn edit_message<M: Message + Default>(message: Bytes, change: impl Fn
 
 fn respond(outcome: Result<Bytes, Status>) -> Response<Body> {
     match outcome {
+        // The calls that get one cached response must not each hold a copy of it.
+        Ok(message) if message.len() > LARGE_MESSAGE_BYTES => {
+            let mut prefix = BytesMut::new();
+            transport::put_prefix(&mut prefix, message.len());
+            let frames = [Frame::data(prefix.freeze()), Frame::data(message), Frame::trailers(ok_trailers())];
+            transport::stream(Body::other(StreamBody::new(futures::stream::iter(frames.map(Ok::<_, Infallible>)))))
+        }
         Ok(message) => transport::respond(&message),
         Err(status) => transport::rejection(&status),
     }

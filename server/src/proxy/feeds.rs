@@ -32,6 +32,7 @@ use conclave_wire::{
     etcdserverpb::{self as pb, watch_request::RequestUnion},
     mvccpb::Event,
 };
+use futures::StreamExt;
 use prost::Message;
 use tokio::{
     sync::{Semaphore, SemaphorePermit, mpsc, watch},
@@ -43,7 +44,7 @@ use super::{
     caller::CallerKey,
     namespace::Namespace,
     stream::Stream,
-    upstream::{Upstream, UpstreamBody, UpstreamResponse},
+    upstream::{Upstream, UpstreamBody},
 };
 use crate::transport;
 
@@ -52,7 +53,7 @@ pub(super) const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
 /// Maximum watchers across all clients.
 const MAX_WATCHERS: usize = 1_000_000;
-/// Maximum concurrent non-main feeds; others wait. By default, a member allows 80,000 watchers per connection.
+/// Maximum feeds that catch up at a time; others wait.
 const MAX_CATCH_UP_FEEDS: usize = 1_024;
 /// How often a feed requests progress until it becomes the main feed or merges into it.
 const CATCH_UP_PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -126,7 +127,7 @@ pub(super) struct Feeds {
     upstream: Rc<Upstream>,
     namespace: Namespace,
     main: RefCell<HashMap<FeedOptions, Rc<Feed>>>,
-    /// A feed holds a permit from its start until it becomes a main feed or ends.
+    /// A feed holds a permit from its start until it is synced or ends.
     catch_up_permits: Semaphore,
     watcher_count: Cell<usize>,
     /// The highest revision that a member has reported to any feed.
@@ -337,10 +338,8 @@ impl Feeds {
         feed.next_revision.set(feed.next_revision.get().max(compacted));
     }
 
-    /// Opens the watch on a member and delivers its responses. After each response, a synced feed may merge into the
-    /// main feed, or become the main feed and give up its catch-up `permit`.
-    ///
-    /// A gRPC status in the response's headers means that the call has ended without any message.
+    /// Opens the watch on a member and delivers its responses. After each response, a synced feed gives up its
+    /// catch-up `permit`, and may merge into the main feed or become it.
     async fn watch_upstream<'a>(
         &'a self,
         feed: &Rc<Feed>,
@@ -361,22 +360,19 @@ impl Feeds {
         let _ = requests.try_send(transport::framed(&request));
         *feed.requests.borrow_mut() = Some(requests);
         let body = UpstreamBody::Streaming(request_rx);
-        let response = match self.upstream.send(WATCH_PATH, &caller.headers(), body).await {
-            Ok(response) => response,
+        let account = self.upstream.own_account();
+        let mut messages = match self.upstream.send(WATCH_PATH, &caller.headers(), body, account).await {
+            Ok(response) => response.into_body().messages(MAX_RESPONSE_BYTES),
             Err(status) => return Ended::Broken(Some(status)),
         };
-        if let Some(status) = Status::read(response.headers()) {
-            return Ended::Broken(Some(status));
-        }
 
-        let mut messages = UpstreamResponse::messages(response.into_body(), MAX_RESPONSE_BYTES);
         let mut catch_up_ticker = interval(CATCH_UP_PROGRESS_INTERVAL);
         let mut main_ticker = interval(MAIN_PROGRESS_INTERVAL);
         catch_up_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         main_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let is_main = self.is_main(feed);
-            if is_main {
+            if feed.synced.get() {
                 *permit = None;
             }
             // A feed can merge only after a response. A non-main feed therefore asks for progress often, so that it
@@ -388,9 +384,9 @@ impl Feeds {
             };
 
             let response = match message {
-                Ok(Some(message)) => pb::WatchResponse::decode(message),
-                Ok(None) => return Ended::Broken(messages.status()),
-                Err(status) => return Ended::Broken(Some(status)),
+                Some(Ok(message)) => pb::WatchResponse::decode(message),
+                None => return Ended::Broken(None),
+                Some(Err(status)) => return Ended::Broken(Some(status)),
             };
             let Ok(response) = response else { return Ended::Broken(None) };
             if response.canceled {

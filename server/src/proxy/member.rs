@@ -12,7 +12,7 @@ use tokio::{
     sync::{Mutex, Notify},
 };
 
-use super::upstream::Connection;
+use super::link::Links;
 use crate::availability::Availability;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +41,10 @@ pub(super) struct Member {
     pub(super) address: SocketAddr,
     /// Lower ones first (RFC 2782).
     pub(super) priority: u16,
-    /// The gRPC proxy's connection. The connecting task holds the lock while others wait.
-    pub(super) connection: Mutex<Option<Connection>>,
+    /// The gRPC proxy's connections.
+    pub(super) links: Links,
+    /// The task that opens a link holds this while others wait.
+    pub(super) connecting: Mutex<()>,
     condition: Cell<Condition>,
     /// How long the member is tried after its equals, once a connection attempt has failed.
     cooldown: Duration,
@@ -56,7 +58,8 @@ impl Member {
             url,
             address,
             priority,
-            connection: Mutex::default(),
+            links: Links::default(),
+            connecting: Mutex::default(),
             condition: Cell::new(Condition::Silent),
             cooldown,
             failed_at: Cell::new(None),

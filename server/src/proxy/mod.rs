@@ -9,7 +9,8 @@
 //!
 //! - A watcher receives the same events as it would from a member. It starts with its own upstream watcher, using its
 //!   caller's credentials, and joins another feed only from the revision that it has reached (`Feeds::merge_target`).
-//! - A slow client blocks no other client. Events that do not fit its outbox are fetched again later.
+//! - A client that stops reading blocks no other client ([`link`], [`exchange`]), and its memory is bounded
+//!   ([`clients`]). Events that do not fit its outbox are fetched again later.
 //! - No caller gains access through another's credentials. Each must request shared data itself first, and callers with
 //!   different tokens share nothing.
 //! - With a namespace, a call is forwarded unchanged only if it is known to be cluster-wide ([`translation`]).
@@ -23,9 +24,12 @@
 mod cache;
 mod caller;
 mod calls;
+mod clients;
 mod endpoints;
+mod exchange;
 mod feeds;
 mod flags;
+mod link;
 mod member;
 mod monitor;
 mod namespace;
@@ -38,8 +42,10 @@ mod translation;
 mod upstream;
 
 pub use calls::{HighestRevision, Options, Proxy};
+pub use clients::{Client, Clients};
 pub use endpoints::Endpoints;
 pub(crate) use endpoints::prompt_answers;
 pub use flags::{Command, Discover, GatewayFlags, ProxyFlags, Start};
+pub use link::Pings;
 pub use relay::relay;
-pub use upstream::{Pings, Upstream};
+pub use upstream::Upstream;

@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use prost::Message;
 use tokio::time::timeout;
 
-use super::{Proxy, upstream::UpstreamResponse};
+use super::Proxy;
 use crate::transport::Body;
 
 /// Health check timeout, as in etcd's proxy.
@@ -29,7 +29,7 @@ impl Proxy {
         }
         match path {
             "/metrics" => match self.upstream.get(path).await {
-                Ok(response) => response.map(UpstreamResponse::body),
+                Ok(response) => response.map(Body::full),
                 Err(_) => {
                     text(StatusCode::INTERNAL_SERVER_ERROR, "text/plain; charset=utf-8", "Internal server error\n")
                 }
@@ -44,8 +44,7 @@ impl Proxy {
         // Any key will do: only a linearizable read's success matters.
         let range = pb::RangeRequest { key: "a".into(), ..Default::default() }.encode_to_vec();
         let no_headers = HeaderMap::new();
-        let read =
-            self.upstream.unary("/etcdserverpb.KV/Range", &no_headers, range.into(), self.options.max_receive_bytes);
+        let read = self.send_request("/etcdserverpb.KV/Range", &no_headers, range.into(), self.upstream.own_account());
         let failure = match timeout(TIMEOUT, read).await {
             Ok(Ok(_)) => None,
             // The member is up, but rejects anonymous reads.

@@ -89,7 +89,7 @@ impl Proxy {
     async fn request_anonymously<M: Message + Default>(&self, path: &str, request: &impl Message) -> Result<M, Status> {
         let message = request.encode_to_vec().into();
         let no_headers = HeaderMap::new();
-        let requesting = self.upstream.unary(path, &no_headers, message, self.options.max_receive_bytes);
+        let requesting = self.send_request(path, &no_headers, message, self.upstream.own_account());
         conclave_api::decode(timeout(TIMEOUT, requesting).await.unwrap_or_else(|_| Err(Error::Timeout.into()))?)
     }
 

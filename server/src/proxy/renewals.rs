@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     caller::CallerKey,
-    upstream::{Upstream, UpstreamBody, UpstreamResponse},
+    upstream::{Upstream, UpstreamBody},
 };
 use crate::transport::{self, Incoming, Messages};
 
@@ -100,16 +100,19 @@ async fn read_responses(
     request_rx: mpsc::Receiver<Bytes>,
     stream: Weak<RenewalStream>,
 ) {
-    let mut status = None;
-    if let Ok(response) = upstream.send(KEEP_ALIVE_PATH, &caller.headers(), UpstreamBody::Streaming(request_rx)).await {
-        let early_status = Status::read(response.headers());
-        let mut messages = UpstreamResponse::messages(response.into_body(), MAX_BYTES);
-        while let Ok(Some(message)) = messages.next().await {
-            let Some(stream) = stream.upgrade() else { return };
-            stream.handle_response(message);
+    let dispatching = async {
+        let body = UpstreamBody::Streaming(request_rx);
+        let response = upstream.send(KEEP_ALIVE_PATH, &caller.headers(), body, upstream.own_account()).await?;
+        let mut messages = response.into_body().messages(MAX_BYTES);
+        while let Some(message) = messages.next().await
+            && let Some(stream) = stream.upgrade()
+        {
+            stream.handle_response(message?);
         }
-        status = early_status.or_else(|| messages.status());
-    }
+        Ok::<(), Status>(())
+    };
+    let status = dispatching.await.err();
+
     if let Some(stream) = stream.upgrade() {
         stream.broken.set(true);
         stream.is_token_refused.set(status == Some(Error::InvalidAuthToken.into()));

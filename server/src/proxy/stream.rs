@@ -29,6 +29,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     caller::CallerKey,
+    clients::Account,
     feeds::{FeedOptions, Feeds, Watcher},
     namespace::Namespace,
 };
@@ -36,6 +37,8 @@ use crate::transport::{self, Incoming, Messages};
 
 /// Bytes that a client may leave unread before its watchers are paused.
 const OUTBOX_BYTES: usize = 1 << 20;
+/// A longer response is sent without a copy, because many streams may share it.
+const MAX_COPIED_BYTES: usize = 4 << 10;
 /// Maximum request size. A request holds one key range.
 const MAX_REQUEST_BYTES: usize = 2 << 20;
 /// How long to wait for a progress response before retrying with the current feeds.
@@ -52,6 +55,9 @@ const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream
 /// A client's watchers and queued responses.
 pub(super) struct Stream {
     outbox: Arc<Outbox>,
+    account: Rc<Account>,
+    /// The bytes that `account` holds for the outbox.
+    queued_bytes: Cell<usize>,
     watchers: RefCell<BTreeMap<i64, Rc<Watcher>>>,
     /// Watchers paused until the outbox has space.
     paused: RefCell<Vec<Rc<Watcher>>>,
@@ -70,9 +76,11 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    fn new() -> Self {
+    fn new(account: Rc<Account>) -> Self {
         Self {
             outbox: Outbox::new(OUTBOX_BYTES),
+            account,
+            queued_bytes: Cell::new(0),
             watchers: RefCell::default(),
             paused: RefCell::default(),
             highest_revision_sent: Cell::new(0),
@@ -85,10 +93,13 @@ impl Stream {
 
     /// Queues a response. Returns false if the outbox is full or earlier responses are waiting.
     pub(super) fn push(&self, watch_id: i64, body: Bytes) -> bool {
-        if !self.pending.borrow().is_empty() {
-            return false;
+        let bytes = body.len();
+        let is_queued = self.pending.borrow().is_empty() && self.outbox.push(Frame::new(watch_id, body));
+        if is_queued {
+            self.account.hold(bytes);
+            self.queued_bytes.update(|queued| queued + bytes);
         }
-        self.outbox.push(Frame::new(watch_id, body))
+        is_queued
     }
 
     /// Queues a response that must not be dropped.
@@ -222,6 +233,9 @@ pub(super) struct WatchBody {
     messages: Messages,
     /// The responses just taken from the outbox. The field exists to reuse the allocation.
     frames: Vec<Frame>,
+    /// Those responses as gRPC messages, and the bytes that the account holds for them.
+    unsent: VecDeque<Bytes>,
+    unsent_bytes: usize,
     /// The next automatically assigned watch ID.
     next_id: i64,
     /// False once the client has closed its side of the stream.
@@ -236,8 +250,9 @@ impl WatchBody {
         caller: CallerKey,
         body: Incoming,
         encoding: Option<String>,
+        account: Rc<Account>,
     ) -> Self {
-        let stream = Rc::new(Stream::new());
+        let stream = Rc::new(Stream::new(account));
         feeds.add_stream(&stream);
         let messages = Messages::new(body, MAX_REQUEST_BYTES, encoding, Shape::BidiStream);
         Self {
@@ -247,6 +262,8 @@ impl WatchBody {
             caller,
             messages,
             frames: Vec::new(),
+            unsent: VecDeque::new(),
+            unsent_bytes: 0,
             next_id: 0,
             reads_requests: true,
             finished: false,
@@ -333,14 +350,22 @@ impl WatchBody {
         http_body::Frame::trailers(status.trailers())
     }
 
-    /// Drains `frames` into gRPC messages.
-    fn take_chunk(&mut self) -> Bytes {
+    /// Moves `frames` to `unsent`.
+    fn encode_frames(&mut self) {
+        self.unsent_bytes = self.stream.queued_bytes.take();
         let mut chunk = BytesMut::new();
         for frame in self.frames.drain(..) {
             transport::put_prefix(&mut chunk, frame.message_len());
-            frame.write(&mut chunk);
+            if frame.body.len() <= MAX_COPIED_BYTES {
+                frame.write(&mut chunk);
+            } else {
+                frame.write_id(&mut chunk);
+                self.unsent.extend([chunk.split().freeze(), frame.body]);
+            }
         }
-        chunk.freeze()
+        if !chunk.is_empty() {
+            self.unsent.push_back(chunk.freeze());
+        }
     }
 }
 
@@ -353,6 +378,12 @@ impl http_body::Body for WatchBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, Infallible>>> {
         while !self.finished {
+            if let Some(chunk) = self.unsent.pop_front() {
+                return Poll::Ready(Some(Ok(http_body::Frame::data(chunk))));
+            }
+            let sent_bytes = std::mem::take(&mut self.unsent_bytes);
+            self.stream.account.release(sent_bytes);
+
             // Stop reading requests while the client is not reading, because their responses could not be queued.
             if self.reads_requests && !self.stream.outbox.is_held() {
                 match self.messages.poll_next(cx) {
@@ -373,19 +404,16 @@ impl http_body::Body for WatchBody {
             // Send the queued responses. If there are none, the outbox wakes this task when a feed adds one.
             let this = &mut *self;
             let Poll::Ready(taken) = this.stream.outbox.poll_take(cx, &mut this.frames) else { return Poll::Pending };
-            let chunk = this.take_chunk();
+            this.encode_frames();
             match taken {
                 // The outbox was held, and is empty now.
                 DrainState::AllSendDrained => this.stream.resume(&this.feeds),
                 // `Stream::fail` has closed the outbox. Its error follows the last response.
-                DrainState::Closed if chunk.is_empty() => {
+                DrainState::Closed if this.unsent.is_empty() => {
                     let status = this.stream.failed.borrow_mut().take().unwrap_or_else(|| Error::Stopped.into());
                     return Poll::Ready(Some(Ok(this.end(&status))));
                 }
                 DrainState::All | DrainState::Closed => {}
-            }
-            if !chunk.is_empty() {
-                return Poll::Ready(Some(Ok(http_body::Frame::data(chunk))));
             }
         }
         Poll::Ready(None)
@@ -409,7 +437,11 @@ mod tests {
     use tokio::task::LocalSet;
 
     use super::*;
-    use crate::proxy::{Endpoints, Upstream, feeds::Feed};
+    use crate::proxy::{Client, Endpoints, Upstream, feeds::Feed};
+
+    fn account() -> Rc<Account> {
+        Client::proxy_itself().new_account()
+    }
 
     /// The feeds have no member, and their tasks never run. A test passes a member's responses to `deliver` itself.
     fn feeds_without_members() -> Rc<Feeds> {
@@ -419,7 +451,7 @@ mod tests {
 
     fn open_stream(feeds: &Rc<Feeds>) -> WatchBody {
         let requests = Incoming::from(transport::Body::empty());
-        WatchBody::new(Rc::clone(feeds), Namespace::default(), CallerKey::default(), requests, None)
+        WatchBody::new(Rc::clone(feeds), Namespace::default(), CallerKey::default(), requests, None, account())
     }
 
     /// Creates the watcher with ID 1, and returns its feed.
@@ -574,7 +606,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_progress_request_ends_unanswered_while_a_watcher_is_paused() {
-        let stream = Rc::new(Stream::new());
+        let stream = Rc::new(Stream::new(account()));
         let options = FeedOptions {
             key: Bytes::from_static(b"key"),
             end: Bytes::new(),
@@ -609,7 +641,7 @@ mod tests {
 
     #[test]
     fn responses_that_overflow_the_outbox_arrive_in_order() {
-        let stream = Stream::new();
+        let stream = Stream::new(account());
         let mut reported = Vec::new();
         let response = pb::WatchResponse { cancel_reason: "x".repeat(OUTBOX_BYTES / 3), ..Default::default() };
         (0..12).for_each(|id| stream.queue_response(id, &response));

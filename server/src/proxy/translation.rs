@@ -23,12 +23,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
 
-use super::{
-    Proxy,
-    calls::edit_message,
-    namespace::Namespace,
-    upstream::{UpstreamBody, UpstreamResponse},
-};
+use super::{Proxy, calls::edit_message, clients::Account, namespace::Namespace, upstream::UpstreamBody};
 use crate::transport::{self, Body, Incoming, Messages};
 
 /// Changes one encoded message.
@@ -142,11 +137,11 @@ fn rewrites(method: Method, max_request_bytes: u64) -> Option<(Rewrite, Rewrite)
 
 impl Proxy {
     /// Translates, forwards or refuses a call.
-    pub(super) async fn call_in_namespace(&self, request: Request<Incoming>) -> Response<Body> {
+    pub(super) async fn call_in_namespace(&self, request: Request<Incoming>, account: Rc<Account>) -> Response<Body> {
         let (service, name) = request.uri().path().trim_start_matches('/').split_once('/').unwrap_or_default();
         let method = Method::ALL.iter().copied().find(|method| method.service() == service && method.name() == name);
         if method.is_some_and(is_cluster_wide) {
-            return self.forward(request).await;
+            return self.forward(request, account).await;
         }
 
         let found = method.and_then(|method| rewrites(method, self.options.max_send_bytes as u64));
@@ -154,7 +149,7 @@ impl Proxy {
             let text = format!("{name} is not supported by the gRPC proxy with a namespace");
             return transport::rejection(&Status::with(Code::Unimplemented, text));
         };
-        self.translate(request, rewrite_request, rewrite_response)
+        self.translate(request, rewrite_request, rewrite_response, account)
             .await
             .unwrap_or_else(|status| transport::rejection(&status))
     }
@@ -165,6 +160,7 @@ impl Proxy {
         request: Request<Incoming>,
         rewrite_request: Rewrite,
         rewrite_response: Rewrite,
+        account: Rc<Account>,
     ) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
         // An invalid request resets the upstream call. The client gets the cause instead of that reset.
@@ -183,22 +179,22 @@ impl Proxy {
         });
 
         let body = UpstreamBody::Translated(requests.boxed_local());
-        let response = self.upstream.send(parts.uri.path(), &parts.headers, body).await;
+        let response = self.upstream.send(parts.uri.path(), &parts.headers, body, account).await;
         let response = response.map_err(|status| invalid_request.take().unwrap_or(status))?;
         // An error in the headers means that the member failed the call at once, so there is no message to translate.
         if Status::read(response.headers()).is_some() {
-            return Ok(response.map(UpstreamResponse::body));
+            return Ok(response.map(Body::other));
         }
 
         let (head, body) = response.into_parts();
-        let mut responses = UpstreamResponse::messages(body, self.options.max_receive_bytes);
+        let mut responses = body.messages(self.options.max_receive_bytes);
         let namespace = self.namespace.clone();
         let mut is_finished = false;
         let frames = stream::poll_fn(move |cx| {
             if is_finished {
                 return Poll::Ready(None);
             }
-            let response_error = match ready!(Messages::poll_next(&mut responses, cx)) {
+            let response_error = match ready!(responses.poll_next_unpin(cx)).transpose() {
                 Ok(Some(message)) => match rewrite_response(&namespace, message) {
                     Ok(message) => return Poll::Ready(Some(Frame::data(transport::in_frame(&message)))),
                     Err(status) => Some(status),
@@ -207,10 +203,9 @@ impl Proxy {
                 Err(status) => Some(status),
             };
 
-            // The call has ended. Each of these errors can cause the next, so report the first: an invalid request,
-            // the status in the member's trailers, an unreadable response.
+            // The call has ended. An invalid request comes first, because it also makes the response fail.
             is_finished = true;
-            let trailers = match invalid_request.take().or_else(|| responses.status()).or(response_error) {
+            let trailers = match invalid_request.take().or(response_error) {
                 Some(status) => status.trailers(),
                 None => ok_trailers(),
             };

@@ -1,4 +1,4 @@
-//! Calls to members, over one lazily opened connection each.
+//! Calls to members, over connections that are opened as they are needed.
 //!
 //! The gRPC proxy sends all its calls through [`Upstream::send`], which picks a member, connects if necessary, and
 //! tries the next member if that fails. A gRPC request that may have reached a member is never sent again, because a
@@ -8,23 +8,20 @@ use std::{
     pin::Pin,
     rc::Rc,
     sync::Arc,
-    task::{Context, Poll, ready},
+    task::{Context, Poll},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use conclave_api::{Shape, Status};
+use conclave_api::Status;
 use conclave_net::reload::Live;
 use conclave_state::error::Code;
 use futures::{StreamExt, stream::LocalBoxStream};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
 use http_body::{Body, Frame};
-use hyper::{
-    body::Incoming,
-    client::conn::{http1, http2},
-    rt::Executor,
-};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use http_body_util::BodyExt;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -33,14 +30,18 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use super::{Endpoints, member::Member};
-use crate::transport::{self, Messages};
+use super::{
+    Endpoints,
+    clients::{Account, Client},
+    exchange::{self, Responses},
+    link::{self, Pings, Slot},
+    member::Member,
+};
+use crate::transport;
 
 /// Connect timeout, as in etcd's proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Flow control window: one maximum-size message or many small ones.
-const STREAM_WINDOW: u32 = 2 << 20;
-const CONNECTION_WINDOW: u32 = 16 << 20;
+const NO_FREE_STREAM: &str = "all its connections are full; raise its --max-concurrent-streams";
 
 /// The body of an upstream request.
 pub(super) enum UpstreamBody {
@@ -83,39 +84,11 @@ pub struct Upstream {
     endpoints: Endpoints,
     tls: Option<Live<ClientConfig>>,
     pings: Option<Pings>,
-}
-
-pub(super) type Connection = http2::SendRequest<UpstreamBody>;
-
-/// Keepalive settings for detecting unresponsive members.
-#[derive(Clone, Copy, Debug)]
-pub struct Pings {
-    pub interval: Duration,
-    pub timeout: Duration,
-    /// Also ping when no call is active.
-    pub when_idle: bool,
+    proxy_itself: Rc<Client>,
 }
 
 trait Duplex: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Duplex for T {}
-
-/// Runs a connection's tasks on this thread, until the member is abandoned. hyper has no other way to close a
-/// connection that has open streams.
-#[derive(Clone)]
-struct ConnectionTasks(Rc<Member>);
-
-impl<F: Future<Output: 'static> + 'static> Executor<F> for ConnectionTasks {
-    fn execute(&self, future: F) {
-        let member = Rc::clone(&self.0);
-        tokio::task::spawn_local(async move {
-            tokio::select! {
-                biased;
-                _ = future => {}
-                () = member.abandoned() => {}
-            }
-        });
-    }
-}
 
 fn unavailable(reason: &str) -> Status {
     Status::with(Code::Unavailable, format!("conclave: no member can be reached: {reason}"))
@@ -124,7 +97,12 @@ fn unavailable(reason: &str) -> Status {
 impl Upstream {
     #[must_use]
     pub fn new(endpoints: Endpoints, tls: Option<Live<ClientConfig>>, pings: Option<Pings>) -> Self {
-        Self { endpoints, tls, pings }
+        Self { endpoints, tls, pings, proxy_itself: Client::proxy_itself() }
+    }
+
+    /// Returns the account for a call whose responses do not wait for a client.
+    pub(super) fn own_account(&self) -> Rc<Account> {
+        self.proxy_itself.new_account()
     }
 
     pub(super) fn count(&self) -> usize {
@@ -147,51 +125,34 @@ impl Upstream {
         Ok(Box::new(handshake.map_err(|error| error.to_string())?))
     }
 
-    /// Returns the member's connection, opening it if necessary.
-    async fn connection_to(self: Rc<Self>, member: Rc<Member>) -> Result<Connection, String> {
-        let existing = member.connection.try_lock().ok().and_then(|existing| existing.clone());
-        if let Some(open) = existing.filter(|existing| !existing.is_closed()) {
-            return Ok(open);
+    /// Reserves a stream to the member. Opens another connection if none has a free one.
+    async fn slot_at(self: Rc<Self>, member: Rc<Member>) -> Result<Slot, String> {
+        if let Some(slot) = member.links.free_slot() {
+            return Ok(slot);
         }
 
         // The task continues if this call goes to another member. A distant member would otherwise never be connected.
         let opening = tokio::task::spawn_local(async move {
             let requested_at = Instant::now();
-            let mut existing = member.connection.lock().await;
-            if let Some(open) = existing.as_ref().filter(|existing| !existing.is_closed()) {
-                return Ok(open.clone());
+            let _connecting = member.connecting.lock().await;
+            if let Some(slot) = member.links.free_slot() {
+                return Ok(slot);
             }
             // Callers that waited for a failed attempt fail too, instead of each waiting for a timeout in turn.
             if member.has_failed_since(requested_at) {
                 return Err("the last connection attempt failed".to_owned());
             }
-            let opened = self.open(&member).await.inspect_err(|reason| member.record_failure(reason))?;
-            Ok(existing.insert(opened).clone())
+            if !member.links.is_full() {
+                self.open(&member).await.inspect_err(|reason| member.record_failure(reason))?;
+            }
+            member.links.free_slot().ok_or_else(|| NO_FREE_STREAM.to_owned())
         });
         opening.await.map_err(|error| error.to_string())?
     }
 
-    async fn open(&self, member: &Rc<Member>) -> Result<Connection, String> {
-        let tasks = ConnectionTasks(Rc::clone(member));
-        let mut builder = http2::Builder::new(tasks.clone());
-        builder.timer(TokioTimer::new()).initial_stream_window_size(STREAM_WINDOW);
-        builder.initial_connection_window_size(CONNECTION_WINDOW);
-        if let Some(Pings { interval, timeout: time_limit, when_idle }) = self.pings {
-            builder.keep_alive_interval(interval).keep_alive_timeout(time_limit).keep_alive_while_idle(when_idle);
-        }
-
-        let connecting = async {
-            let stream = self.connect(member, "h2").await?;
-            builder.handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())
-        };
-        let (sender, connection) =
-            timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| "connection timed out".to_owned())??;
-        tasks.execute(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(target: "conclave", %error, "connection to member closed");
-            }
-        });
-        Ok(sender)
+    async fn open(&self, member: &Rc<Member>) -> Result<(), String> {
+        let connecting = async { link::open(member, self.connect(member, "h2").await?, self.pings).await };
+        timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| "connection timed out".to_owned())?
     }
 
     /// Makes a call with these headers. Tries the next member only if the request was definitely not sent.
@@ -202,30 +163,22 @@ impl Upstream {
         self: &Rc<Self>,
         path: &str,
         headers: &HeaderMap,
-        mut body: UpstreamBody,
-    ) -> Result<Response<Incoming>, Status> {
+        body: UpstreamBody,
+        account: Rc<Account>,
+    ) -> Result<Response<Responses>, Status> {
         let mut reason = String::new();
-        // The connection to each member may have closed unnoticed.
+        // A connection may close while a call waits for its slot.
         for _ in 0..=self.count() {
-            let chosen = self.endpoints.first_usable(|member| Rc::clone(self).connection_to(member)).await;
-            let (member, mut connection) = chosen.map_err(|reason| unavailable(&reason))?;
+            let chosen = self.endpoints.first_usable(|member| Rc::clone(self).slot_at(member)).await;
+            let (member, slot) = chosen.map_err(|reason| unavailable(&reason))?;
 
             let uri = format!("{}{path}", member.url);
             let uri = uri.parse::<Uri>().map_err(|error| unavailable(&error.to_string()))?;
-            let mut request = Request::post(uri).body(body).expect("the method and URI are valid");
-            *request.headers_mut() = forwarded_headers(headers);
-            match connection.try_send_request(request).await {
-                Ok(response) => return Ok(response),
-                Err(mut error) => {
-                    reason = error.error().to_string();
-                    // hyper gives the request back only if it has not begun to send it.
-                    let Some(unsent) = error.take_message() else { return Err(unavailable(&reason)) };
-                    body = unsent.into_body();
-                    // If the lock is held, another call is replacing the connection.
-                    if let Ok(mut closed) = member.connection.try_lock() {
-                        closed.take();
-                    }
-                }
+            let mut head = Request::post(uri).body(()).expect("the method and URI are valid");
+            *head.headers_mut() = forwarded_headers(headers);
+            match slot.start(head) {
+                Ok(started) => return exchange::run(slot, started, body, account).await,
+                Err(error) => reason = error.to_string(),
             }
         }
         Err(unavailable(&reason))
@@ -241,32 +194,18 @@ impl Upstream {
         headers: &HeaderMap,
         message: Bytes,
         max_bytes: usize,
+        account: Rc<Account>,
     ) -> Result<Bytes, Status> {
-        let framed = transport::in_frame(&message);
-        let response = self.send(path, headers, UpstreamBody::Complete(Some(framed))).await?;
-        // A call that fails at once has its error in the headers. `Status::read` returns only errors.
-        if let Some(status) = Status::read(response.headers()) {
-            return Err(status);
-        }
-
-        let mut messages = UpstreamResponse::messages(response.into_body(), max_bytes);
-        let message = messages.next().await;
-        if message.is_ok() {
-            // The status follows the message, in the trailers.
-            let _ = messages.next().await;
-        }
-        match messages.status() {
-            Some(status) => Err(status),
-            None => message?.ok_or_else(|| unavailable("the response has no message")),
-        }
+        let body = UpstreamBody::Complete(Some(transport::in_frame(&message)));
+        self.send(path, headers, body, account).await?.into_body().only_message(max_bytes).await
     }
 
     /// Sends an HTTP GET request on a new connection, to each member in turn until one responds. The wait for the
-    /// response headers counts towards `CONNECT_TIMEOUT`.
+    /// response counts towards `CONNECT_TIMEOUT`.
     ///
     /// # Errors
     /// Fails if no member is reachable.
-    pub(super) async fn get(&self, path: &str) -> Result<Response<Incoming>, String> {
+    pub(super) async fn get(&self, path: &str) -> Result<Response<Bytes>, String> {
         let fetch = |member: Rc<Member>| async move {
             let url = &member.url;
             let requesting = async {
@@ -274,10 +213,13 @@ impl Upstream {
                 let handshake = http1::handshake(TokioIo::new(stream)).await;
                 let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
                 tokio::task::spawn_local(connection);
+
                 let host = format!("{}:{}", url.host, url.port);
                 let request = Request::get(path).header(header::HOST, host).body(UpstreamBody::Complete(None));
                 let request = request.map_err(|error| error.to_string())?;
-                sender.send_request(request).await.map_err(|error| error.to_string())
+                let (head, body) = sender.send_request(request).await.map_err(|error| error.to_string())?.into_parts();
+                let body = body.collect().await.map_err(|error| error.to_string())?;
+                Ok(Response::from_parts(head, body.to_bytes()))
             };
             timeout(CONNECT_TIMEOUT, requesting).await.unwrap_or_else(|_| Err("connection timed out".to_owned()))
         };
@@ -288,53 +230,12 @@ impl Upstream {
 /// Returns the headers to forward, without hop-by-hop headers.
 fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     let mut forwarded = headers.clone();
-    for name in [header::HOST, header::CONNECTION, header::TRANSFER_ENCODING, header::CONTENT_LENGTH] {
+    for name in
+        ["host", "connection", "keep-alive", "proxy-connection", "upgrade", "transfer-encoding", "content-length"]
+    {
         forwarded.remove(name);
     }
     forwarded.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     forwarded.insert(header::TE, HeaderValue::from_static("trailers"));
     forwarded
-}
-
-/// A member's streamed response. Ends with an error status if the connection fails.
-pub(super) struct UpstreamResponse {
-    body: Incoming,
-    finished: bool,
-}
-
-impl UpstreamResponse {
-    pub(super) fn body(body: Incoming) -> transport::Body {
-        transport::Body::other(Self { body, finished: false })
-    }
-
-    /// Splits a response body into its uncompressed messages, each of up to `max_bytes` bytes.
-    pub(super) fn messages(body: Incoming, max_bytes: usize) -> Messages {
-        Messages::new(Self::body(body), max_bytes, None, Shape::BidiStream)
-    }
-}
-
-impl Body for UpstreamResponse {
-    type Data = Bytes;
-    type Error = std::convert::Infallible;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if self.finished {
-            return Poll::Ready(None);
-        }
-        Poll::Ready(match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-            Some(Ok(frame)) => {
-                self.finished = frame.is_trailers();
-                Some(Ok(frame))
-            }
-            Some(Err(error)) => {
-                self.finished = true;
-                Some(Ok(Frame::trailers(unavailable(&error.to_string()).trailers())))
-            }
-            None => None,
-        })
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.finished || self.body.is_end_stream()
-    }
 }

@@ -16,6 +16,7 @@ use conclave_net::{
 };
 use http::{Request, Response};
 use rustls::{ClientConfig, pki_types::ServerName};
+use send_wrapper::SendWrapper;
 use tokio::{sync::watch, task::LocalSet, time::timeout};
 use tokio_rustls::TlsConnector;
 
@@ -35,8 +36,8 @@ use crate::{
     config::{LogConfig, LogOutput},
     listener::{Accepted, ListenSocket, Listener, PortKind, Stream},
     proxy::{
-        Command, Discover, Endpoints, GatewayFlags, HighestRevision, Options, Pings, Proxy, ProxyFlags, Start,
-        Upstream, relay,
+        Client, Clients, Command, Discover, Endpoints, GatewayFlags, HighestRevision, Options, Pings, Proxy,
+        ProxyFlags, Start, Upstream, relay,
     },
     transport::{Body, Incoming},
 };
@@ -261,6 +262,8 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         let endpoints = Endpoints::start(member_urls, ENDPOINT_COOLDOWN).await;
         let proxy = Proxy::new(Upstream::new(endpoints, tls, pings), options(flags));
         tokio::task::spawn_local(Rc::clone(&proxy).register());
+        let clients = Rc::new(Clients::default());
+        tokio::task::spawn_local(Rc::clone(&clients).close_stalled());
 
         let (stop, shutdown) = watch::channel(false);
         let mut servers = tokio::task::JoinSet::new();
@@ -271,7 +274,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
                 listener,
                 settings(flags),
                 Arc::clone(&limits),
-                PortOwner::Other,
+                PortOwner::Proxy(Rc::clone(&clients)),
                 shutdown.clone(),
                 new_responder,
             ));
@@ -335,11 +338,19 @@ fn responder(proxy: &Rc<Proxy>, role: PortRole) -> impl Fn(Request<Incoming>) ->
         }
         let request = Request::from_parts(parts, body);
 
+        let client: &SendWrapper<Rc<Client>> =
+            request.extensions().get().expect("the port names each request's client");
+        let account = client.new_account();
         let proxy = Rc::clone(&proxy);
-        if is_call {
-            return Box::pin(proxy.call(request, highest_seen_revision.clone()));
-        }
-        Box::pin(async move { proxy.page(request.method(), request.uri().path()).await })
+        let seen = highest_seen_revision.clone();
+        Box::pin(async move {
+            let response = if is_call {
+                proxy.call(request, seen, Rc::clone(&account)).await
+            } else {
+                proxy.page(request.method(), request.uri().path()).await
+            };
+            response.map(|body| account.meter(body))
+        })
     }
 }
 

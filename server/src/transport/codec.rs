@@ -169,12 +169,6 @@ impl Messages {
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
-
-    /// Returns the error in the trailers of a response that was read to its end.
-    #[must_use]
-    pub fn status(&self) -> Option<Status> {
-        self.codec.0.borrow().trailers.as_deref().and_then(Status::read)
-    }
 }
 
 impl Stream for Messages {

@@ -44,7 +44,6 @@ pub(super) struct Reader {
     account: Option<(Memory, ConnectionState)>,
     /// The charge of the message that is being read. Small messages have none.
     charge: Option<RequestCharge>,
-    pub(super) trailers: Option<Box<HeaderMap>>,
     /// The error that ended reading. The codec keeps it here, because tonic does not report every error.
     pub(super) failure: Option<Status>,
 }
@@ -97,7 +96,6 @@ impl Reader {
             state: State::Prefix { received: 0 },
             account: None,
             charge: None,
-            trailers: None,
             failure: None,
         }
     }
@@ -276,10 +274,7 @@ impl Reader {
         while self.chunk.is_empty() && !self.body_ended {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 None => self.body_ended = true,
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => self.chunk = data,
-                    Err(frame) => self.trailers = frame.into_trailers().ok().map(Box::new),
-                },
+                Some(Ok(frame)) => self.chunk = frame.into_data().unwrap_or_default(),
                 // The stream was reset or the connection broke, so this status is never delivered.
                 Some(Err(_)) => return Poll::Ready(Err(Status::new(Code::Canceled, "context canceled"))),
             }

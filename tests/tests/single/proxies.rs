@@ -1,6 +1,7 @@
 //! Runs `gateway` and `grpc-proxy` with etcd's flags, and checks that they are transparent to clients.
 
 mod failover;
+mod unread;
 
 use std::{
     net::{SocketAddr, TcpStream},

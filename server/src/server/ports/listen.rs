@@ -10,6 +10,7 @@ use std::{future::Future, io, rc::Rc, sync::Arc};
 use conclave_net::{connection_limits::ConnectionLimits, tls};
 use conclave_node::handle::Handle;
 use conclave_state::memory::{Backlog, Budget};
+use send_wrapper::SendWrapper;
 use tokio::{sync::watch::Receiver, task::JoinSet};
 
 use super::{
@@ -20,6 +21,7 @@ use crate::{
     availability::Availability,
     http::Starting,
     listener::{Accepted, ListenSocket, Listener, PortKind, Stream},
+    proxy::Clients,
     server::connection::{Handler, Settings, Wire, shutdown::ShutdownSignal},
     transport::{Body, Incoming},
 };
@@ -95,6 +97,8 @@ pub(crate) enum PortOwner {
     FrontEnd(Handle, Budget),
     /// A client port of a member that has not started.
     Starting(Receiver<Starting>),
+    /// The gRPC proxy, which also closes stalled connections. Each request carries its `Client`.
+    Proxy(Rc<Clients>),
     Other,
 }
 
@@ -122,6 +126,17 @@ impl PortOwner {
                 let Some(wire) = wire.unless_monitor(&|| Availability::Starting, &shutdown).await else { return };
                 let reason = state.borrow().reason();
                 let _ = Box::pin(wire.serve_only_http1(handler, &reason, settings, shutdown)).await;
+            }
+            Self::Proxy(clients) => {
+                let client = clients.add(wire.origin().map(|origin| origin.0));
+                let call = |mut request: http::Request<Incoming>| {
+                    request.extensions_mut().insert(SendWrapper::new(Rc::clone(&client)));
+                    handler(request)
+                };
+                tokio::select! {
+                    _ = wire.serve(call, settings, shutdown) => {}
+                    () = client.stalled() => {}
+                }
             }
             Self::Other => drop(wire.serve(handler, settings, shutdown).await),
         }
