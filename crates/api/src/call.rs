@@ -519,7 +519,7 @@ impl Api {
             Method::RangeStream => Box::pin(range_stream::range_stream(self, messages, metadata, out)).await,
             Method::Snapshot | Method::AdminArchive => {
                 let format = if method == Method::Snapshot { BackupFormat::Etcd } else { BackupFormat::Snapshot };
-                let backup = snapshot::stream(self, format, messages, out);
+                let backup = snapshot::stream(self, format, metadata.origin(), messages, out);
                 Box::pin(self.while_permitted(&metadata, &state::Request::Root, backup)).await
             }
             Method::Observe => Box::pin(election::observe(self, messages, &metadata, out)).await,

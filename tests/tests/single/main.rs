@@ -9,6 +9,7 @@ mod certificates;
 mod client_failures;
 mod costs;
 mod dev;
+mod downloads;
 mod drain;
 mod examples;
 mod extensions;

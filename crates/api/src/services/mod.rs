@@ -11,6 +11,7 @@ mod chunk_pool;
 pub(crate) mod cluster;
 pub(crate) mod departures;
 pub(crate) mod downgrade;
+mod downloads;
 pub(crate) mod election;
 pub(crate) mod fenced_lock;
 pub(crate) mod health;

@@ -165,7 +165,7 @@ pub(crate) struct LargeRange {
 impl LargeRange {
     /// The first pass: adds up the encoded lengths, one slice at a time.
     async fn measure(api: &Api, view: Arc<ReadView>, query: Query, header: pb::ResponseHeader) -> Result<Self, Status> {
-        let (start, guard) = RangeCursor::new(api.handle.published(), view, query);
+        let (start, guard) = RangeCursor::new(&api.handle, view, query);
         let mut cursor = start.clone();
         let mut length = 0;
         let Summary { count, more } = loop {

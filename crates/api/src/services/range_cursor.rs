@@ -2,10 +2,14 @@
 
 use std::{
     ops::ControlFlow,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
+use conclave_node::handle::Handle;
 use conclave_state::{
     error::Error,
     mvcc::{self, Progress, Published, Query, RangeRead, ReadView, Sink, Summary, VersionRef, Visitor},
@@ -13,14 +17,15 @@ use conclave_state::{
 use conclave_storage::types::Revision;
 use tokio::task::JoinSet;
 
-use super::{range_encoder::RangeReply, slices::SLICE};
+use super::{downloads::must_give_way, range_encoder::RangeReply, slices::SLICE};
 use crate::policy::budget::BuildError;
 
 /// How long the first view is kept. A view pins disk space, so a slower client continues on newer views at the old revision, and
 /// fails if that revision is compacted.
 const HOLD_VIEW: Duration = Duration::from_secs(60);
 
-/// Keeps a view alive until this is dropped, for at most [`HOLD_VIEW`]. It needs a task, because a stalled call is not polled.
+/// Keeps a view alive until this is dropped, for at most [`HOLD_VIEW`] or until it must give way to writes. It needs a
+/// task, because a stalled call is not polled.
 pub(crate) struct ViewGuard {
     _task: JoinSet<()>,
 }
@@ -33,6 +38,8 @@ pub(crate) struct RangeCursor {
     view: Weak<ReadView>,
     revision: Revision,
     read: RangeRead,
+    /// Tells the [`ViewGuard`] that the client still reads.
+    has_advanced: Arc<AtomicBool>,
 }
 
 pub(crate) enum Next {
@@ -41,18 +48,24 @@ pub(crate) enum Next {
 }
 
 impl RangeCursor {
-    pub(crate) fn new(published: &Published, view: Arc<ReadView>, query: Query) -> (Self, ViewGuard) {
+    pub(crate) fn new(handle: &Handle, view: Arc<ReadView>, query: Query) -> (Self, ViewGuard) {
         let revision = if query.revision.0 > 0 { query.revision } else { view.position.revision };
         let cursor = Self {
-            published: Arc::clone(published),
+            published: Arc::clone(handle.published()),
             view: Arc::downgrade(&view),
             revision,
             read: RangeRead::new(query),
+            has_advanced: Arc::default(),
         };
+
+        let handle = handle.clone();
+        let has_advanced = Arc::clone(&cursor.has_advanced);
         let mut task = JoinSet::new();
         task.spawn_local(async move {
-            tokio::time::sleep(HOLD_VIEW).await;
+            let stalled = must_give_way(&handle, || has_advanced.swap(false, Relaxed));
+            let _ = tokio::time::timeout(HOLD_VIEW, stalled).await;
             drop(view);
+            handle.reclaim_released_view();
         });
         (cursor, ViewGuard { _task: task })
     }
@@ -60,6 +73,7 @@ impl RangeCursor {
     /// Visits key-values for one slice of a few milliseconds, or until `visit` declines one. Returns a new cursor and
     /// leaves this one unchanged, so that a chunk which ran out of memory can be read again.
     pub(crate) fn advance(&self, visit: impl FnMut(VersionRef<'_>) -> ControlFlow<()>) -> Result<Next, Error> {
+        self.has_advanced.store(true, Relaxed);
         let mut next = self.clone();
         let view = self.view.upgrade().unwrap_or_else(|| {
             // The first view has been released. Read the same revision from the history in the current view.

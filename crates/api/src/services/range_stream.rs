@@ -67,7 +67,7 @@ async fn send_range(api: &Api, request: &pb::RangeRequest, view: Arc<ReadView>, 
 
     // Any other range is read one chunk at a time, as the client takes them. Only the last chunk has the header.
     // The guard keeps `view` alive for a limited time. After that, the cursor reads the same revision from newer views.
-    let (mut cursor, _view_guard) = RangeCursor::new(&published, view, query);
+    let (mut cursor, _view_guard) = RangeCursor::new(&api.handle, view, query);
     let mut max_keys = FIRST_CHUNK_KEYS;
     loop {
         let backlog = out.backlog.clone();

@@ -391,6 +391,17 @@ impl Handle {
         Backup::begin(&self.shared, format, self.size().in_use).ok_or(Error::RequestTooManyRequests)
     }
 
+    /// Whether a full quota or disk has stopped writes, or is about to.
+    #[must_use]
+    pub fn is_short_of_space(&self) -> bool {
+        self.shared.quota.is_tight() || self.shared.space.is_low() || self.shared.has_space_alarm()
+    }
+
+    /// Call this after dropping a view that was held for long.
+    pub fn reclaim_released_view(&self) {
+        self.shared.reclaim_released_view();
+    }
+
     /// Reads applied entries from `first` through `last`, up to a few megabytes, and retains the following log for a
     /// while. Returns `None` if `first` is not in the log. Blocks.
     #[must_use]

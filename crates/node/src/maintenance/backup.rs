@@ -58,14 +58,23 @@ impl Backup {
         let (channel, chunks) = mpsc::channel(QUEUED_CHUNKS);
         let shared = Arc::clone(shared);
         let revision = point.revision;
-        let sender = BackupSender { channel, remaining: estimate, uncharged: 0, applied: point.index, shared };
+        let sender = BackupSender {
+            channel,
+            remaining: estimate,
+            uncharged: 0,
+            applied: point.index,
+            shared: Arc::clone(&shared),
+        };
 
         let write_backup = move || {
-            // Keeps the view's history from being reclaimed until the backup ends.
-            let _pin = pin;
-            match format {
+            let outcome = match format {
                 BackupFormat::Snapshot => sender.write_snapshot(view, point),
                 BackupFormat::Etcd => sender.write_etcd_file(view, point),
+            };
+            // The pin has kept the view's history from being reclaimed.
+            drop(pin);
+            if outcome.is_err() {
+                shared.reclaim_released_view();
             }
         };
         spawn_background("backup", write_backup).ok().map(|_| Self { revision, chunks })

@@ -355,6 +355,14 @@ impl Shared {
         conclave_state::alarm::ActiveAlarms::read(&self.published.load().view).no_space
     }
 
+    /// Has the garbage removed that a view has kept. While the alarm stops writes, nothing else would start a rewrite.
+    pub(crate) fn reclaim_released_view(&self) {
+        // A rewrite uses space before it frees any.
+        if self.has_space_alarm() && !self.space.is_low() {
+            self.reclaim.request_full_compaction();
+        }
+    }
+
     pub(crate) fn term(&self) -> Term {
         Term(self.term.load(Relaxed))
     }
