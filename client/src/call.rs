@@ -437,7 +437,8 @@ impl<R> Arriving<R> {
         match self {
             Self::Complete(response) => Ok(response),
             Self::Headers(mut body) => {
-                let response = body.message().await?.ok_or_else(|| Status::internal("the response has no message"))?;
+                let response =
+                    body.message().await?.ok_or_else(|| Status::unavailable("the response has no message"))?;
                 body.trailers().await?;
                 Ok(response)
             }

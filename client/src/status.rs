@@ -8,18 +8,34 @@ pub(crate) const TOO_MANY_LEASES: &str = "conclave: too many leases";
 pub(crate) const LOGIN_OUTDATED: &str =
     "conclave: authentication was enabled, or the user was deleted or has a new password; log in again";
 
-/// The start of tonic's error for a response that ends without a status, as when a proxy stops.
-const TRUNCATED: &str = "protocol error: missing grpc-status trailer";
+/// Whether a response ended early, as when a balancer loses its member. The request may have been applied.
+///
+/// tonic reports these cases like a server's errors. A stream that is reset instead has a local error as its source.
+#[must_use]
+pub fn is_cut(status: &Status) -> bool {
+    const GATEWAY_ERRORS: [&str; 3] = ["502 Bad Gateway", "503 Service Unavailable", "504 Gateway Timeout"];
+
+    let text = status.message();
+    match status.code() {
+        Code::Unknown => text.starts_with("protocol error: missing grpc-status trailer"),
+        // tonic has taken a balancer's error page for a message.
+        Code::Internal if text.starts_with("protocol error: received message with invalid compression flag") => {
+            GATEWAY_ERRORS.iter().any(|http_status| text.ends_with(http_status))
+        }
+        Code::Internal => matches!(text, "Unexpected EOF decoding stream." | "Missing response message."),
+        _ => false,
+    }
+}
 
 /// Returns the code that the server gave `status`. etcd's gRPC proxy replaces the code of etcd's errors with `Unknown`,
 /// so this recovers those that the client acts on from their text.
 #[must_use]
 pub fn server_code(status: &Status) -> Code {
+    if is_cut(status) {
+        return Code::Unavailable;
+    }
     if status.code() != Code::Unknown {
         return status.code();
-    }
-    if status.message().starts_with(TRUNCATED) {
-        return Code::Unavailable;
     }
 
     match status.message().strip_prefix("etcdserver: ") {
@@ -51,17 +67,31 @@ pub fn is_rate_error(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use tonic::{Streaming, body::Body, codec::Codec};
+    use tonic::{Streaming, codec::Codec};
     use tonic_prost::ProstCodec;
 
     use super::*;
 
+    /// Uses tonic's decoder, so that a change of its texts is noticed.
     #[tokio::test]
-    async fn a_response_without_a_status_counts_as_unavailable() {
-        let decoder = ProstCodec::<(), ()>::default().decoder();
-        let mut responses = Streaming::new_response(decoder, Body::empty(), http::StatusCode::OK, None, None);
+    async fn a_cut_response_counts_as_unavailable() {
+        for (http_status, body, expected) in [
+            (200, "", Code::Unavailable),
+            (200, "\0\0", Code::Unavailable),
+            (200, "\0\0\0\0\x09abc", Code::Unavailable),
+            (502, "<html>", Code::Unavailable),
+            (503, "<html>", Code::Unavailable),
+            (504, "<html>", Code::Unavailable),
+            // Another kind of server would give this answer again.
+            (404, "<html>", Code::Internal),
+        ] {
+            let decoder = ProstCodec::<(), ()>::default().decoder();
+            let http_status = http::StatusCode::from_u16(http_status).expect("a valid status");
+            let mut responses = Streaming::new_response(decoder, body.to_owned(), http_status, None, None);
 
-        let status = responses.message().await.expect_err("the status is missing");
-        assert_eq!(server_code(&status), Code::Unavailable, "{status}");
+            let status = responses.message().await.expect_err("the response is incomplete");
+            assert_eq!(server_code(&status), expected, "{status}");
+        }
+        assert_eq!(server_code(&Status::internal("grpc: error unmarshalling request")), Code::Internal);
     }
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"io"
 	"strings"
 	"time"
 
@@ -63,7 +64,36 @@ func code(err error) codes.Code {
 	if etcd, ok := errors.AsType[rpctypes.EtcdError](err); ok {
 		return etcd.Code()
 	}
+	if isCut(err) {
+		return codes.Unavailable
+	}
 	return status.Code(err)
+}
+
+// isCut reports a response that was reset or ended early, as when a balancer loses its member. The request may have
+// been applied, but gRPC gives these errors the codes of a refusal.
+func isCut(err error) bool {
+	failure, ok := errors.AsType[interface {
+		error
+		GRPCStatus() *status.Status
+	}](err)
+	if !ok {
+		return false
+	}
+
+	text := failure.GRPCStatus().Message()
+	isReset := strings.HasPrefix(text, "stream terminated by RST_STREAM")
+	switch failure.GRPCStatus().Code() {
+	case codes.Internal:
+		return isReset || text == io.ErrUnexpectedEOF.Error() || text == "server closed the stream without sending trailers"
+	case codes.Unknown:
+		// Trailers without a status have no text.
+		return isReset || text == ""
+	case codes.DeadlineExceeded:
+		return false
+	default:
+		return isReset
+	}
 }
 
 func transient(err error) bool {

@@ -221,6 +221,9 @@ fn hint_for(status: &Status) -> Option<&'static str> {
     if let Some((_, hint)) = HINTS.iter().find(|(kind, _)| status.is(*kind)) {
         return Some(hint);
     }
+    if conclave_client::status::is_cut(status) {
+        return Some("The response was cut off; a change may or may not have happened.");
+    }
     match (status.oversized_message(), status.code()) {
         (Some(Direction::Receiving), _) => Some("Raise --max-recv-bytes, or ask for less with --limit."),
         (Some(Direction::Sending), _) => Some("Raise --max-request-bytes here, and on all members."),

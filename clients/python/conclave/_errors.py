@@ -13,6 +13,8 @@ _ETCD_CODES = {
     "request timed out": grpc.StatusCode.UNAVAILABLE,
     "server stopped": grpc.StatusCode.UNAVAILABLE,
 }
+# gRPC's texts for a response that is reset or ends without a status, as when a balancer loses its member.
+_CUT_RESPONSE = ("Stream removed", "No status received")
 ALARM_CODES = (grpc.StatusCode.RESOURCE_EXHAUSTED.value[0], grpc.StatusCode.DATA_LOSS.value[0])
 
 log = logging.getLogger("conclave")
@@ -68,6 +70,8 @@ def reason_of(error: grpc.RpcError) -> str:
 
 def _server_code(error: grpc.RpcError) -> grpc.StatusCode:
     """Return the code that the server sent. etcd's gRPC proxy replaces it with UNKNOWN, but keeps the text."""
+    if reason_of(error).startswith(_CUT_RESPONSE):
+        return grpc.StatusCode.UNAVAILABLE
     if error.code() == grpc.StatusCode.UNKNOWN:
         for text, code in _ETCD_CODES.items():
             if reason_of(error).startswith(f"etcdserver: {text}"):

@@ -9,7 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use conclave_client::{failover::Connection, status::server_code};
+use conclave_client::{
+    failover::Connection,
+    status::{is_cut, server_code},
+};
 use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 use prost::Message;
 use tonic::{Code, Request, Response, Status, metadata::AsciiMetadataValue, transport::Channel};
@@ -197,7 +200,7 @@ impl Fault {
 pub(crate) fn status_text(status: &Status) -> String {
     let code = status.code();
     let message = status.message();
-    if is_transport_failure(status) {
+    if is_transport_failure(status) || is_cut(status) {
         return format!("rpc error: code = Unavailable desc = {}", transport_failure_text(status));
     }
     // etcd's client prints bare text only for the errors in its table, which lacks this one.

@@ -35,11 +35,13 @@ func transfer(ctx context.Context, client *clientv3.Client, lock *conclave.Lock,
 		return err
 	}
 
-	found, err := client.Get(ctx, key)
-	if err == nil {
-		fmt.Println("transferred", len(found.Kvs[0].Value))
+	for keys, err := range conclave.WatchPrefix(ctx, client, key) {
+		for _, value := range keys {
+			fmt.Println("transferred", len(value))
+		}
+		return err
 	}
-	return err
+	return nil
 }
 
 // takeSteps prints the time before each check that passes.

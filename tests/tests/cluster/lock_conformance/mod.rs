@@ -3,6 +3,7 @@
 //! The scenarios check that a lock has one protected holder, and that a lock that no client wants becomes free.
 
 mod candidate;
+mod cuts;
 mod driver;
 mod faults;
 mod leaders;
@@ -175,6 +176,8 @@ scenarios! {
     no_check_passes_after_a_pause: steps::pause, 1, None;
     blocking_steps_see_a_loss: steps::blocking, 1, None;
     leaders_survive_a_silent_member_behind_a_balancer: networks::grpc_balancer, 3, None;
+    a_cut_read_is_repeated: cuts::read, 1, None;
+    a_cut_write_is_not_reported_as_refused: cuts::write, 1, None;
     many_rust_sessions_resume: networks::many_rust_sessions, 1, None;
     a_member_is_not_taken_for_a_balancer: networks::direct_connection, 1, None;
     rust_outlasts_a_late_signing_key: tokens::rust_with_a_late_key, 1, None;

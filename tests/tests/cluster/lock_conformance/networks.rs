@@ -1,6 +1,12 @@
 //! Healthy leaders keep their terms on a slow link, and behind a balancer that picks a member for each call.
 
-use std::{fs, net::TcpStream, process::Command, sync::atomic::Ordering::SeqCst, time::Duration};
+use std::{
+    fs,
+    net::{SocketAddr, TcpStream},
+    process::Command,
+    sync::atomic::Ordering::SeqCst,
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::{
@@ -42,14 +48,18 @@ pub(super) async fn slow_link(world: &World) -> Result<()> {
 
 /// Starts `haproxy` and returns its URL. It has no health checks, so a silent member keeps getting a third of the calls.
 async fn start_balancer(world: &World) -> Result<(String, Started)> {
+    start_balancer_for(world, world.cluster.members.iter().map(|member| member.client).collect()).await
+}
+
+pub(super) async fn start_balancer_for(world: &World, members: Vec<SocketAddr>) -> Result<(String, Started)> {
     let (address, _) = free_ports()?;
     let mut lines = vec![
         "global\n maxconn 1000\n nbthread 1".to_owned(),
         format!("listen members\n mode http\n bind {address} proto h2\n balance roundrobin"),
         " timeout connect 5s\n timeout client 10m\n timeout server 10m".to_owned(),
     ];
-    for (index, member) in world.cluster.members.iter().enumerate() {
-        lines.push(format!(" server member{index} {} proto h2", member.client));
+    for (index, member) in members.iter().enumerate() {
+        lines.push(format!(" server member{index} {member} proto h2"));
     }
     let config = world.cluster.dir().join("haproxy.cfg");
     fs::write(&config, lines.join("\n") + "\n")?;
