@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http_body::{Body as _, Frame, SizeHint};
+use http_body::{Frame, SizeHint};
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, Semaphore},
     time::sleep,
@@ -292,6 +292,8 @@ impl Drop for Metered {
 #[cfg(test)]
 mod tests {
     use std::task::Waker;
+
+    use http_body::Body as _;
 
     use super::*;
 
