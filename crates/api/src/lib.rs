@@ -214,7 +214,7 @@ impl Api {
         Self {
             cluster: status.cluster,
             member: status.member,
-            auth_changes: AuthChanges::new(handle.published().clone()),
+            auth_changes: AuthChanges::new(handle.published().clone(), common.jwt.clone(), Arc::clone(&common.oidc)),
             handle,
             limits: common.limits,
             readers: common.readers,

@@ -3,6 +3,9 @@
 //! Each use calls [`Live::current`]. That compares each file's metadata, its *stamp*, with the stamp from the
 //! last load, and loads the files again if any differs. If the load fails, as when a certificate was replaced but its
 //! key not yet, the previous value is kept together with the error.
+//!
+//! A half-written file can be valid, like the first of two certificates. A decision that cannot be taken back therefore
+//! uses the *settled* value, whose files stayed unchanged for [`SETTLING_TIME`].
 
 use std::{
     fmt, fs,
@@ -12,14 +15,14 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::{Instant, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, Guard};
 
-/// A file changed this recently may change again with the same timestamp. Timestamp resolution is milliseconds, or
-/// seconds on network file systems.
-const RECENT_SECS: i64 = 2;
+/// A file that changed this recently may be incomplete. It may also change again with the same timestamp, whose
+/// resolution is milliseconds, or seconds on network file systems.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 /// A value loaded from files, and its loader.
 pub struct Live<T> {
@@ -47,13 +50,23 @@ impl<T> fmt::Debug for Live<T> {
 
 /// The result of the latest load.
 pub struct State<T> {
-    /// One entry for each file, which is `None` if the file was missing. The whole field is `None` if a file had
-    /// changed too recently to rely on its stamp, which forces a reload.
-    stamps: Option<Vec<Option<Stamp>>>,
+    /// One entry for each file, which is `None` if the file was missing.
+    stamps: Vec<Option<Stamp>>,
+    /// Set if the files had not settled, which forces a reload.
+    settles_at: Option<Instant>,
     /// The last successfully loaded value.
     pub value: Arc<T>,
+    /// The last value that was loaded from settled files, or else the first value. It is never newer than `value`.
+    pub settled: Arc<T>,
     /// Why the current files could not be loaded.
     pub error: Option<String>,
+}
+
+impl<T> State<T> {
+    fn first(value: T, stamps: Vec<Option<Stamp>>, settles_at: Option<Instant>) -> ArcSwap<Self> {
+        let value = Arc::new(value);
+        ArcSwap::from_pointee(Self { stamps, settles_at, settled: Arc::clone(&value), value, error: None })
+    }
 }
 
 /// Metadata that changes with a file's content. Uses ctime, which tools cannot set.
@@ -78,19 +91,24 @@ impl Stamp {
         })
     }
 
-    fn is_recent(&self) -> bool {
+    /// Zero if the file's clock is ahead of this machine's.
+    fn age(&self) -> Duration {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        now.saturating_sub(self.changed_secs) <= RECENT_SECS
+        let secs = Duration::from_secs(self.changed_secs.try_into().unwrap_or_default());
+        let nanos = Duration::from_nanos(self.changed_nanos.try_into().unwrap_or_default());
+        now.saturating_sub(secs + nanos)
     }
 }
 
-/// Returns each file's stamp, which a missing file lacks. Returns `None` if any file changed too recently to rely on its stamp.
-///
 /// Call before reading the files, so that later changes are detected next time.
-fn stamps(files: &[PathBuf]) -> Option<Vec<Option<Stamp>>> {
-    let current_stamps: Vec<_> = files.iter().map(|file| Stamp::of(file)).collect();
-    (!current_stamps.iter().flatten().any(Stamp::is_recent)).then_some(current_stamps)
+fn stamps_of(files: &[PathBuf]) -> Vec<Option<Stamp>> {
+    files.iter().map(|file| Stamp::of(file)).collect()
+}
+
+/// Returns when the files will have settled, or `None` if they have.
+fn settles_at(stamps: &[Option<Stamp>]) -> Option<Instant> {
+    let age = stamps.iter().flatten().map(Stamp::age).min()?;
+    Some(Instant::now() + SETTLING_TIME.checked_sub(age)?)
 }
 
 impl<T> Live<T> {
@@ -106,9 +124,9 @@ impl<T> Live<T> {
             return load().map(Self::fixed);
         }
 
-        let stamps = stamps(&files);
-        let value = Arc::new(load()?);
-        let state = ArcSwap::from_pointee(State { stamps, value, error: None });
+        let stamps = stamps_of(&files);
+        let settles_at = settles_at(&stamps);
+        let state = State::first(load()?, stamps, settles_at);
         let load = Box::new(move || load().map_err(|error| error.to_string()));
         let source = Source { kind, files, load, created: Instant::now(), checked_s: AtomicU64::new(0) };
         Ok(Self { source: Some(source), state })
@@ -116,26 +134,33 @@ impl<T> Live<T> {
 
     /// Wraps a value that has no files.
     pub fn fixed(value: T) -> Self {
-        Self { source: None, state: ArcSwap::from_pointee(State { stamps: None, value: Arc::new(value), error: None }) }
+        Self { source: None, state: State::first(value, Vec::new(), None) }
     }
 
-    /// Like [`Self::current`], but checks the files at most once a second. For values that every request needs.
-    pub fn recent(&self) -> Arc<State<T>> {
-        let is_due = self.source.as_ref().is_some_and(|source| {
-            let now_s = source.created.elapsed().as_secs();
-            source.checked_s.load(Relaxed) < now_s && source.checked_s.fetch_max(now_s, Relaxed) < now_s
-        });
-        if is_due { self.current() } else { self.state.load_full() }
+    /// Like [`Self::current`], but checks the files only once a second, and when they settle. For values that every
+    /// request needs.
+    pub fn recent(&self) -> Guard<Arc<State<T>>> {
+        let state = self.state.load();
+        let Some(source) = &self.source else { return state };
+
+        let now = Instant::now();
+        let now_s = now.duration_since(source.created).as_secs();
+        let is_new_second =
+            source.checked_s.load(Relaxed) < now_s && source.checked_s.fetch_max(now_s, Relaxed) < now_s;
+        let is_due = is_new_second || state.settles_at.is_some_and(|at| at <= now);
+        if is_due { Guard::from_inner(self.current()) } else { state }
     }
 
     /// Returns the current state, reloading if the files changed. Concurrent reloads are harmless.
     pub fn current(&self) -> Arc<State<T>> {
         let previous = self.state.load_full();
         let Some(Source { kind, files, load, .. }) = &self.source else { return previous };
-        let current_stamps = stamps(files);
-        if current_stamps.is_some() && previous.stamps == current_stamps {
-            return previous;
-        }
+        let stamps = stamps_of(files);
+        let settles_at = match previous.settles_at {
+            _ if stamps != previous.stamps => settles_at(&stamps),
+            Some(at) => (Instant::now() < at).then_some(at),
+            None => return previous,
+        };
 
         let (value, error) = match load() {
             Ok(value) => (Arc::new(value), None),
@@ -149,14 +174,18 @@ impl<T> Live<T> {
                 tracing::info!(target: "conclave", ?files, "{kind} files are valid again")
             }
             // Just after a change, every call reloads. Only the first one is logged.
-            (None, None) if previous.stamps.is_some() => {
+            (None, None) if previous.settles_at.is_none() => {
                 tracing::info!(target: "conclave", ?files, "reloaded {kind} files");
             }
             _ => {}
         }
 
-        let state = Arc::new(State { stamps: current_stamps, value, error });
-        self.state.store(Arc::clone(&state));
+        // A write may have begun during the load.
+        let is_settled = error.is_none() && settles_at.is_none() && stamps == stamps_of(files);
+        let settled = Arc::clone(if is_settled { &value } else { &previous.settled });
+        let state = Arc::new(State { stamps, settles_at, value, settled, error });
+        // A slow reload must not replace the result of a later one.
+        self.state.compare_and_swap(&previous, Arc::clone(&state));
         state
     }
 }
@@ -191,6 +220,31 @@ mod tests {
         assert!(live.current().error.as_ref().unwrap().contains("No such file"));
         fs::write(&file, "9").unwrap();
         assert_eq!((*live.current().value, live.current().error.is_none()), (9, true));
+    }
+
+    #[test]
+    fn a_value_settles_once_its_file_has_stayed_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("n");
+        fs::write(&file, "1").unwrap();
+        let live = number(&file).unwrap();
+
+        fs::write(&file, "2").unwrap();
+        assert_eq!((*live.current().value, *live.current().settled), (2, 1));
+        let before_change = Instant::now();
+        fs::write(&file, "23").unwrap();
+        while *live.recent().settled == 1 {
+            assert!(before_change.elapsed() < Duration::from_secs(60));
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        // File systems use a coarser clock.
+        assert!(before_change.elapsed() > SETTLING_TIME - Duration::from_millis(100));
+        assert_eq!(*live.recent().settled, 23);
+
+        fs::write(&file, "4").unwrap();
+        live.current();
+        fs::remove_file(&file).unwrap();
+        assert_eq!((*live.current().value, *live.current().settled), (4, 23));
     }
 
     #[test]

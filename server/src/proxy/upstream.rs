@@ -7,14 +7,13 @@
 use std::{
     pin::Pin,
     rc::Rc,
-    sync::Arc,
     task::{Context, Poll},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use conclave_api::Status;
-use conclave_net::reload::Live;
+use conclave_net::tls::Connector;
 use conclave_state::error::Code;
 use futures::{StreamExt, stream::LocalBoxStream};
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
@@ -22,13 +21,11 @@ use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::mpsc,
     time::timeout,
 };
-use tokio_rustls::TlsConnector;
 
 use super::{
     Endpoints,
@@ -82,7 +79,7 @@ impl Body for UpstreamBody {
 /// The members of a cluster.
 pub struct Upstream {
     endpoints: Endpoints,
-    tls: Option<Live<ClientConfig>>,
+    tls: Option<Connector>,
     pings: Option<Pings>,
     proxy_itself: Rc<Client>,
 }
@@ -96,7 +93,7 @@ fn unavailable(reason: &str) -> Status {
 
 impl Upstream {
     #[must_use]
-    pub fn new(endpoints: Endpoints, tls: Option<Live<ClientConfig>>, pings: Option<Pings>) -> Self {
+    pub fn new(endpoints: Endpoints, tls: Option<Connector>, pings: Option<Pings>) -> Self {
         Self { endpoints, tls, pings, proxy_itself: Client::proxy_itself() }
     }
 
@@ -118,10 +115,7 @@ impl Upstream {
             _ => return Ok(Box::new(stream)),
         };
 
-        let name = ServerName::try_from(url.host.clone()).map_err(|error| error.to_string())?;
-        let mut config = ClientConfig::clone(&tls.current().value);
-        config.alpn_protocols = vec![protocol.into()];
-        let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
+        let handshake = tls.connect(&url.host, Some(protocol), stream).await;
         Ok(Box::new(handshake.map_err(|error| error.to_string())?))
     }
 

@@ -9,13 +9,12 @@ use std::{
 use clap::Parser;
 use conclave_net::{
     dial, lookup,
-    reload::Live,
     sites::SitePolicy,
     tls::{self, TlsFlags, TlsVersions, TrustPolicy},
     url::{Endpoint, Url},
 };
 use http::{Request, Response};
-use rustls::{ClientConfig, pki_types::ServerName};
+use rustls::pki_types::ServerName;
 use send_wrapper::SendWrapper;
 use tokio::{sync::watch, task::LocalSet, time::timeout};
 use tokio_rustls::TlsConnector;
@@ -255,7 +254,7 @@ fn grpc_proxy(flags: &ProxyFlags) -> Result<(), String> {
         // Without TLS flags, `https` endpoints are verified against the system's roots.
         let tls = match tls {
             None if member_urls.iter().any(|(_, url)| url.tls) => {
-                Some(Live::fixed(load_member_tls(&TrustPolicy::System, None)?))
+                Some(tls::Connector::new(&TlsFlags::default(), TrustPolicy::System, None, refuse_common_name)?)
             }
             configured => configured,
         };
@@ -414,7 +413,7 @@ fn client_tls(flags: &ProxyFlags) -> Result<Option<Arc<tls::Server>>, String> {
 }
 
 /// Returns the TLS configuration for members. With `None`, only `https` endpoints use TLS.
-fn member_tls(flags: &ProxyFlags) -> Result<Option<Live<ClientConfig>>, String> {
+fn member_tls(flags: &ProxyFlags) -> Result<Option<tls::Connector>, String> {
     let member_flags = &flags.members;
     let has_cert = !member_flags.cert.as_os_str().is_empty() || !member_flags.key.as_os_str().is_empty();
     let cert = has_cert.then(|| tls::Pair {
@@ -430,21 +429,11 @@ fn member_tls(flags: &ProxyFlags) -> Result<Option<Live<ClientConfig>>, String> 
         trust_policy(&member_flags.cacert, "--cacert")
     };
 
-    let files = [&member_flags.cert, &member_flags.key, &member_flags.cacert];
-    let files = files.into_iter().filter(|file| !file.as_os_str().is_empty()).cloned().collect();
-    Live::new("TLS", files, move || load_member_tls(&policy, cert.as_ref())).map(Some)
+    Ok(Some(tls::Connector::new(&TlsFlags::default(), policy, cert, refuse_common_name)?))
 }
 
-fn load_member_tls(policy: &TrustPolicy, cert: Option<&tls::Pair>) -> Result<ClientConfig, String> {
-    let config = tls::client_config(&TlsFlags::default(), policy, cert);
-    // The name is read last, so that a certificate that is renewed meanwhile is not used unchecked.
-    if let Some(pair) = cert
-        && let Some(name) = pair.certificate.common_name()?
-    {
-        return Err(format!(
-            "--cert {}: cert has non empty Common Name ({name}): every client of the proxy would be that user",
-            pair.certificate.path.display()
-        ));
-    }
-    Ok(config?)
+fn refuse_common_name(certificate: &tls::File) -> Result<(), tls::TlsError> {
+    let Some(name) = certificate.common_name()? else { return Ok(()) };
+    Err(certificate
+        .fail(format!("cert has non empty Common Name ({name}): every client of the proxy would be that user")))
 }

@@ -15,3 +15,4 @@ mod retries;
 mod rocksdb_download;
 mod sessions;
 mod withdrawn_access;
+mod withdrawn_trust;

@@ -29,16 +29,16 @@ use conclave_wire::{
 use conclave_zookeeper::codec::Opcode;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status, Streaming, metadata::MetadataMap};
 
 /// A member with authentication, and its administrator.
-struct Member {
-    server: Server,
-    root: conclave_client::Client,
+pub(crate) struct Member {
+    pub(crate) server: Server,
+    pub(crate) root: conclave_client::Client,
 }
 
 impl Member {
-    async fn start(flags: &[&str]) -> Result<Self> {
+    pub(crate) async fn start(flags: &[&str]) -> Result<Self> {
         let flags = [&["--initial-root-password=pw", "--bcrypt-cost=4"], flags].concat();
         let options = Options { flags: flags.into_iter().map(str::to_owned).collect(), ..Options::default() };
         let server = Server::start(Kind::Conclave, &options)?;
@@ -47,7 +47,7 @@ impl Member {
     }
 
     /// The user has a role of its name, which may use the prefixes `a/` and `b/`.
-    async fn add_user(&self, name: &str) -> Result<()> {
+    pub(crate) async fn add_user(&self, name: &str) -> Result<()> {
         let admin = self.root.admin();
         admin.add_user(name, Some("pw")).await?;
         admin.add_role(name).await?;
@@ -58,7 +58,7 @@ impl Member {
         Ok(())
     }
 
-    fn start_proxy(&self) -> Result<(Started, SocketAddr)> {
+    pub(crate) fn start_proxy(&self) -> Result<(Started, SocketAddr)> {
         let (address, _) = free_ports()?;
         let mut command = Command::new(Kind::Conclave.program()?);
         command.args(["grpc-proxy", "start", "--advertise-client-url="]);
@@ -74,14 +74,18 @@ async fn log_in(address: SocketAddr, user: &str) -> Result<Client> {
 }
 
 /// One stream with a watcher of each key. Their IDs count from 0.
-struct Watches {
+pub(crate) struct Watches {
     _requests: mpsc::Sender<pb::WatchRequest>,
-    responses: WatchResponses,
+    pub(crate) responses: WatchResponses,
 }
 
 impl Watches {
-    async fn open(client: &Client, keys: &[&'static str]) -> Result<Self> {
-        let (requests, mut responses) = client.watch_stream();
+    pub(crate) async fn open(client: &Client, keys: &[&'static str]) -> Result<Self> {
+        Self::open_with(client, MetadataMap::new(), keys).await
+    }
+
+    pub(crate) async fn open_with(client: &Client, metadata: MetadataMap, keys: &[&'static str]) -> Result<Self> {
+        let (requests, mut responses) = client.watch_stream_with(metadata);
         for key in keys {
             let create = pb::WatchCreateRequest { key: (*key).into(), ..Default::default() };
             requests.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await?;
@@ -95,7 +99,7 @@ impl Watches {
         in_time("a response", self.responses.message()).await??.context("the stream ended")
     }
 
-    async fn expect_value(&mut self, value: &str) -> Result<()> {
+    pub(crate) async fn expect_value(&mut self, value: &str) -> Result<()> {
         let response = self.next().await?;
         ensure!(response.events.iter().any(|event| event.kv.as_ref().is_some_and(|kv| kv.value == value)));
         Ok(())
@@ -125,7 +129,10 @@ impl Renewals {
     }
 }
 
-async fn expect_error<T: Debug>(outcome: impl Future<Output = Result<T, Status>>, expected: Error) -> Result<()> {
+pub(crate) async fn expect_error<T: Debug>(
+    outcome: impl Future<Output = Result<T, Status>>,
+    expected: Error,
+) -> Result<()> {
     let outcome = in_time("the end", outcome).await?;
     ensure!(outcome.as_ref().is_err_and(|status| status.message() == expected.text()), "{outcome:?}");
     let is_retried = outcome.is_err_and(|status| status.code() == Code::Unavailable);

@@ -61,8 +61,8 @@ impl Admitted {
     /// Returns the current permissions of a caller that has been waiting.
     ///
     /// # Errors
-    /// `Unauthenticated` if the user or its token is gone. `Unavailable` after a new password, or if authentication was
-    /// enabled in the meantime.
+    /// `Unauthenticated` if the user or its token is gone. `Unavailable` after a new password or JWT key, a withdrawn
+    /// issuer, or if authentication was enabled in the meantime.
     pub fn refresh(&self, principal: &Principal) -> Result<Principal, Status> {
         self.identities.refresh(principal)
     }

@@ -30,7 +30,7 @@ use super::{
 use crate::{
     Api, Method, Status,
     pipeline::{codec, metadata::Metadata},
-    policy::{accepted_passwords::Fingerprint, audit::Record, pre_auth::AUTH_IS_OFF},
+    policy::{accepted_passwords::Fingerprint, audit::Record, identification::Credential, pre_auth::AUTH_IS_OFF},
 };
 
 /// A whole fleet must fit, or each of its requests would count as a login.
@@ -111,6 +111,7 @@ impl Identities {
     /// - If authentication is off now, the caller is unrestricted. But if only some certificates are served in that
     ///   state (`pre_auth`), a former user is rejected, because its certificate is not available here to check.
     /// - If authentication was enabled during the wait, the caller has no user, and must ask again.
+    /// - If the key of its signed token was replaced, or its issuer withdrawn, it must ask again too.
     /// - Otherwise its fixed token or binding must still be valid or, without one, its password must be unchanged.
     ///   After a new password it must ask again too.
     pub(super) fn refresh(&self, principal: &Principal) -> Result<Principal, Status> {
@@ -125,10 +126,18 @@ impl Identities {
             return Ok(principal.clone());
         }
         let caller = principal.caller().ok_or(Error::LoginOutdated)?;
+        let jwt_key = principal.jwt_key;
+        if jwt_key.is_some_and(|key| !self.api.is_jwt_key(key))
+            || principal.bound_user().is_some_and(|bound| bound.is_issuer_withdrawn())
+        {
+            return Err(Error::LoginOutdated.into());
+        }
+
         if let Some(role) = &principal.token_role {
             return self.by_token_role(&caller.user, role.clone()).ok_or(BAD_CREDENTIALS);
         }
-        self.principal(&caller.user, Some(caller.auth_revision)).ok_or_else(|| {
+        let current = self.principal(&caller.user, Some(caller.auth_revision));
+        current.map(|current| Principal { jwt_key, ..current }).ok_or_else(|| {
             let still_exists = self.principal(&caller.user, None).is_some();
             if still_exists { Error::LoginOutdated.into() } else { BAD_CREDENTIALS }
         })
@@ -168,10 +177,14 @@ impl Identities {
                 let fixed = Arc::new(FixedToken::find(&view.view, token)?);
                 return self.by_token_role(&fixed.user, TokenRole::Fixed(Arc::clone(&fixed)));
             };
-            match metadata.bound_user() {
-                Some(bound) => self.by_token_role(&caller.user, TokenRole::Binding(Arc::clone(bound))),
-                None => self.principal(&caller.user, Some(caller.auth_revision)),
-            }
+            let jwt_key = match metadata.credential.get() {
+                Some(Credential::IssuedToken(bound)) => {
+                    return self.by_token_role(&caller.user, TokenRole::Binding(Arc::clone(bound)));
+                }
+                Some(Credential::SignedToken(key)) => Some(*key),
+                _ => None,
+            };
+            Some(Principal { jwt_key, ..self.principal(&caller.user, Some(caller.auth_revision))? })
         };
         match identify(self.handle().read_view()) {
             Some(principal) => Some(principal),

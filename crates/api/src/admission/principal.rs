@@ -13,7 +13,7 @@ use conclave_state::{
 use conclave_storage::types::LogIndex;
 use conclave_wire::conclave::raft::v1::Caller;
 
-use crate::policy::{all_services::WideGrants, consul_rules::ConsulRules, oidc::BoundUser};
+use crate::policy::{all_services::WideGrants, consul_rules::ConsulRules, jwt::KeyId, oidc::BoundUser};
 
 /// The most users that one thread remembers.
 const MAX_CACHED: usize = 4_096;
@@ -67,6 +67,8 @@ pub struct Principal {
     /// `None` while authentication is disabled.
     pub(super) grants: Option<Arc<Grants>>,
     pub(super) token_role: Option<TokenRole>,
+    /// The key that verified the caller's token, if a member signed it.
+    pub(super) jwt_key: Option<KeyId>,
 }
 
 /// A credential that is valid while its user has a certain role, whatever happens to the password.
@@ -86,12 +88,12 @@ impl TokenRole {
 }
 
 impl Principal {
-    pub(crate) const UNRESTRICTED: Self = Self { grants: None, token_role: None };
+    pub(crate) const UNRESTRICTED: Self = Self { grants: None, token_role: None, jwt_key: None };
 
     /// A caller without any permission.
     pub(crate) fn nobody() -> Self {
         let grants = Grants { rules: Some(Arc::default()), ..Grants::default() };
-        Self { grants: Some(Arc::new(grants)), token_role: None }
+        Self { grants: Some(Arc::new(grants)), token_role: None, jwt_key: None }
     }
 
     /// Whether the request has no user although authentication is enabled.
@@ -113,7 +115,7 @@ impl Principal {
             wide_writes: wide(Access::Write),
             rules: ConsulRules::of(view, &account).map(Arc::new),
         };
-        Some(Self { grants: Some(Arc::new(grants)), token_role: None })
+        Some(Self { grants: Some(Arc::new(grants)), token_role: None, jwt_key: None })
     }
 
     #[must_use]

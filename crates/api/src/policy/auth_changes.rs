@@ -1,4 +1,4 @@
-//! Tells the streams of one runtime that users, roles or the authentication status have changed.
+//! Tells the streams of one runtime that users, roles, the authentication status, the JWT key or the issuers have changed.
 //!
 //! A running stream compares the latest view itself, so it knows of a change before it sends anything that followed it.
 //! One task does the same each second, for all the streams that rest.
@@ -8,6 +8,7 @@ use std::{
     future::poll_fn,
     pin::pin,
     rc::{Rc, Weak},
+    sync::Arc,
     task::Poll,
     time::Duration,
 };
@@ -16,43 +17,65 @@ use conclave_state::{auth, mvcc::Published};
 use conclave_storage::types::LogIndex;
 use tokio::sync::Notify;
 
+use super::{
+    jwt::{Jwt, KeyId},
+    oidc::Oidc,
+};
+
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Differs after any change that can withdraw access.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AuthStatus {
+    pub(crate) stored: auth::Status,
+    jwt_key: Option<KeyId>,
+    withdrawn_issuers: u64,
+}
 
 pub(crate) struct AuthChanges {
     published: Published,
+    jwt: Option<Arc<Jwt>>,
+    oidc: Arc<Oidc>,
     /// The position of the view from which `status` was read.
     applied: Cell<Option<LogIndex>>,
-    status: Cell<auth::Status>,
+    status: Cell<AuthStatus>,
     changed: Notify,
     has_timer: Cell<bool>,
 }
 
 impl AuthChanges {
-    pub(crate) fn new(published: Published) -> Rc<Self> {
+    pub(crate) fn new(published: Published, jwt: Option<Arc<Jwt>>, oidc: Arc<Oidc>) -> Rc<Self> {
         Rc::new(Self {
             published,
+            jwt,
+            oidc,
             applied: Cell::new(None),
-            status: Cell::new(auth::Status::FIRST),
+            status: Cell::new(AuthStatus { stored: auth::Status::FIRST, jwt_key: None, withdrawn_issuers: 0 }),
             changed: Notify::new(),
             has_timer: Cell::new(false),
         })
     }
 
-    /// Returns a value that differs after any change. Only a runtime's first call after a write looks it up.
-    pub(crate) fn status(&self) -> auth::Status {
+    /// Only a runtime's first call after a write reads the store.
+    pub(crate) fn status(&self) -> AuthStatus {
         let view = self.published.load();
-        if self.applied.replace(Some(view.applied)) != Some(view.applied) {
+        let stored = if self.applied.replace(Some(view.applied)) == Some(view.applied) {
+            self.status.get().stored
+        } else {
             // Every account has the status, and accounts are cached.
-            let status = auth::account(&view.view, auth::ROOT).status;
-            if self.status.replace(status) != status {
-                self.changed.notify_waiters();
-            }
+            auth::account(&view.view, auth::ROOT).status
+        };
+
+        let jwt_key = self.jwt.as_ref().map(|jwt| jwt.key_id());
+        let status = AuthStatus { stored, jwt_key, withdrawn_issuers: self.oidc.withdrawals() };
+        if self.status.replace(status) != status {
+            self.changed.notify_waiters();
         }
-        self.status.get()
+        status
     }
 
     /// Completes once [`Self::status`] differs from `seen`, and compares them whenever it is polled.
-    pub(crate) async fn until_other_than(self: &Rc<Self>, seen: auth::Status) {
+    pub(crate) async fn until_other_than(self: &Rc<Self>, seen: AuthStatus) {
         if !self.has_timer.replace(true) {
             tokio::task::spawn_local(check_periodically(Rc::downgrade(self)));
         }

@@ -11,6 +11,7 @@ use conclave_wire::conclave::raft::v1::Caller;
 
 use super::{
     authz::without_auth,
+    jwt::KeyId,
     oidc::{BoundUser, without_scheme},
     tokens,
 };
@@ -22,9 +23,9 @@ pub(crate) enum Credential {
     Certificate,
     /// Obtained with a password. A member forgets it when it restarts.
     SimpleToken,
-    /// Obtained with a password, and signed with the key of `--auth-token`.
-    SignedToken,
-    /// A token of an OpenID Connect issuer. For the rest of the call, only its binding must stay valid.
+    /// Obtained with a password, and signed with this key of `--auth-token`.
+    SignedToken(KeyId),
+    /// A token of an OpenID Connect issuer. For the rest of the call, only its issuer and binding must remain.
     IssuedToken(Arc<BoundUser>),
 }
 
@@ -55,7 +56,7 @@ impl Api {
             return bound_caller(view, bound).map(Some);
         }
         if let Some(known) = &metadata.caller {
-            let auth_revision = current_account(view, metadata, known)?.status.revision;
+            let auth_revision = self.current_account(view, metadata, known)?.status.revision;
             return Ok(Some(Caller { auth_revision, ..known.clone() }));
         }
 
@@ -74,11 +75,13 @@ impl Api {
 
         let token = without_scheme(token.as_bytes());
         if let Some(jwt) = &self.jwt {
+            // Read before the token is verified, so that a new key is never recorded for an old token.
+            let key = jwt.key_id();
             // The first test spares each request with an issuer's token a signature check that would fail.
             if !self.oidc.has_verified(token)
                 && let Some(caller) = jwt.verify(token)
             {
-                return Ok(Some((caller, Credential::SignedToken)));
+                return Ok(Some((caller, Credential::SignedToken(key))));
             }
         } else if let Some((hash, index)) = tokens::parse(token) {
             let issued = self.handle.use_token(&hash, index).ok_or(Error::InvalidAuthToken)?;
@@ -106,26 +109,38 @@ impl Api {
             let _ = self.handle.use_token(&hash, index);
         }
     }
-}
 
-/// Returns the account of a caller that was identified earlier, unless its password or binding has been withdrawn since.
-pub(super) fn current_account(view: &ReadView, metadata: &Metadata, known: &Caller) -> Result<Arc<Account>, Error> {
-    let account = auth::account(&view.view, &known.user);
-    let user = account.user.as_ref();
-    let holds = match metadata.credential.get() {
-        Some(Credential::SimpleToken | Credential::SignedToken) => {
-            user.is_some_and(|user| known.auth_revision >= user.since.max(account.status.tokens_since))
-        }
-        Some(Credential::IssuedToken(bound)) => bound.holds(user),
-        Some(Credential::Certificate) | None => true,
-    };
-    if holds { Ok(account) } else { Err(Error::InvalidAuthToken) }
+    /// Returns the account of a caller that was identified earlier, unless its password, its binding, its issuer or the
+    /// key of its signed token has been withdrawn since.
+    pub(super) fn current_account(
+        &self,
+        view: &ReadView,
+        metadata: &Metadata,
+        known: &Caller,
+    ) -> Result<Arc<Account>, Error> {
+        let account = auth::account(&view.view, &known.user);
+        let user = account.user.as_ref();
+        let has_same_password =
+            || user.is_some_and(|user| known.auth_revision >= user.since.max(account.status.tokens_since));
+        let holds = match metadata.credential.get() {
+            Some(Credential::SimpleToken) => has_same_password(),
+            Some(Credential::SignedToken(key)) => has_same_password() && self.is_jwt_key(*key),
+            Some(Credential::IssuedToken(bound)) => bound.holds(user),
+            Some(Credential::Certificate) | None => true,
+        };
+        if holds { Ok(account) } else { Err(Error::InvalidAuthToken) }
+    }
+
+    /// Whether `key` still verifies this member's tokens.
+    pub(crate) fn is_jwt_key(&self, key: KeyId) -> bool {
+        self.jwt.as_ref().is_some_and(|jwt| jwt.key_id() == key)
+    }
 }
 
 fn bound_caller(view: &ReadView, bound: &BoundUser) -> Result<Caller, Error> {
-    let account = auth::account(&view.view, &bound.name);
+    let account = auth::account(&view.view, bound.name());
     if !bound.holds(account.user.as_ref()) {
         return Err(Error::InvalidAuthToken);
     }
-    Ok(Caller { user: bound.name.clone(), auth_revision: account.status.revision })
+    Ok(Caller { user: bound.name().to_owned(), auth_revision: account.status.revision })
 }

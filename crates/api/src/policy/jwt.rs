@@ -22,10 +22,11 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
-use conclave_net::reload::Live;
+use conclave_net::reload::{Live, State};
 use conclave_wire::conclave::raft::v1::Caller;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use keys::KeyId;
 use keys::{KeyError, Keys};
 use parts::Parts;
 
@@ -88,7 +89,8 @@ impl Jwt {
 
     /// Issues a token for an authenticated user. Returns `None` if this member has no private key.
     pub(crate) fn sign(&self, user: &str, revision: u64) -> Option<String> {
-        let keys = &self.keys.current().value;
+        let state = self.keys.current();
+        let keys = keys_in_use(&state);
         let exp = seconds_now() as u64 + self.ttl.as_secs();
         let header = format!("{{\"alg\":\"{}\",\"typ\":\"JWT\"}}", keys.method().name());
         let claims = serde_json::to_vec(&IssuedClaims { exp, revision, username: user }).ok()?;
@@ -97,9 +99,14 @@ impl Jwt {
         Some(format!("{signed}.{}", BASE64.encode(signature)))
     }
 
+    /// Identifies the key that verifies tokens now.
+    pub(crate) fn key_id(&self) -> KeyId {
+        keys_in_use(&self.keys.recent()).id()
+    }
+
     /// Returns the token's user, or `None` if the token is malformed, expired or wrongly signed.
     pub(crate) fn verify(&self, token: &[u8]) -> Option<Caller> {
-        let parts = Parts::split(token).filter(|parts| parts.is_signed_by(&self.keys.recent().value))?;
+        let parts = Parts::split(token).filter(|parts| parts.is_signed_by(keys_in_use(&self.keys.recent())))?;
         let claims: Claims = parts.claims()?;
         let now = seconds_now();
         if claims.exp.is_some_and(|exp| now >= exp) || claims.nbf.is_some_and(|nbf| now < nbf) {
@@ -108,6 +115,11 @@ impl Jwt {
         // The cast saturates for invalid numbers, and 0 is older than any revision.
         Some(Caller { user: claims.username, auth_revision: claims.revision as u64 })
     }
+}
+
+/// A new key applies at once, unless the former one may still be being written to the file.
+fn keys_in_use(state: &State<Keys>) -> &Keys {
+    if state.value.may_be_part_of(&state.settled) { &state.settled } else { &state.value }
 }
 
 pub(super) fn seconds_now() -> f64 {

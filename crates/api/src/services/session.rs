@@ -15,7 +15,6 @@ use std::{
 };
 
 use conclave_state::{
-    auth,
     error::{Code, Error},
     lease::Pace,
     session::{Hold, Terms},
@@ -34,7 +33,7 @@ use super::{
 use crate::{
     Api,
     pipeline::{metadata::Metadata, status::Status},
-    policy::identification::Credential,
+    policy::{auth_changes::AuthStatus, identification::Credential},
 };
 
 /// Clients recognize the start of this text, and back off as they do for `--max-leases`.
@@ -57,7 +56,7 @@ pub(crate) struct HeldSession {
     pub(crate) stream: u64,
     state: Rc<StreamState>,
     /// The status at the last check of the caller's access.
-    auth_status: auth::Status,
+    auth_status: AuthStatus,
     /// `None` if the client needs no login at a restarted member, because it has a certificate or a signed token.
     departure: Option<Turn>,
 }

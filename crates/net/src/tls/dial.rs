@@ -8,7 +8,11 @@ use std::{
 };
 
 use rustls::{ClientConfig, client::danger::ServerCertVerifier, pki_types::ServerName, sign::SingleCertAndKey};
-use tokio::{io::AsyncReadExt, net::TcpStream, time::timeout};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite},
+    net::TcpStream,
+    time::timeout,
+};
 use tokio_rustls::TlsConnector;
 
 use super::{
@@ -16,10 +20,11 @@ use super::{
     error::{InvalidCertificate, TlsError, with_readable_reason},
     files::{File, Pair},
     loaded::{self, BuiltConfig, Loaded},
-    server::client_identity,
+    server::{client_identity, trusted_file},
     suites,
-    trust::{Servers, Trust},
+    trust::{CertificateRole, Servers, Trust, TrustedCas},
     verify::CertificateRules,
+    withdrawal::CaCheck,
 };
 use crate::{reload::Live, tls::TlsFlags};
 
@@ -52,14 +57,14 @@ impl TrustPolicy {
     pub fn verifier(&self, flags: &TlsFlags) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
         let provider = suites::provider(flags)?;
         let servers = match self {
-            Self::File(file) => Servers::Trusted(Trust::load(Some(file), provider)?),
-            Self::System => Servers::Trusted(Trust::load(None, provider)?),
+            Self::File(file) => Servers::Trusted(Arc::new(Trust::load(Some(file), provider)?)),
+            Self::System => Servers::Trusted(Arc::new(Trust::load(None, provider)?)),
             Self::Files { files, with_system } => {
                 let mut all = if *with_system { rustls_native_certs::load_native_certs().certs } else { Vec::new() };
                 for file in files {
                     all.extend(file.ca_certificates()?);
                 }
-                Servers::Trusted(Trust::of(&all, None, provider)?)
+                Servers::Trusted(Arc::new(Trust::of(&all, None, provider)?))
             }
             Self::Any => Servers::Any(provider),
         };
@@ -116,13 +121,7 @@ pub struct Dialer {
     /// The source address, or `None` to let the system choose.
     local: Option<IpAddr>,
     /// Built lazily, because the default loads all system CAs.
-    config: OnceLock<Result<DialConfig, TlsError>>,
-}
-
-struct DialConfig {
-    config: Live<BuiltConfig<ClientConfig>>,
-    /// The allowed names and the revocation list, which are checked after the handshake.
-    rules: CertificateRules,
+    connector: OnceLock<Result<Connector, TlsError>>,
 }
 
 impl Dialer {
@@ -132,8 +131,8 @@ impl Dialer {
         // Load configured files now, so that an unusable one fails start-up.
         let has_certificate_or_key = !flags.is_empty();
         let has_files = has_certificate_or_key || !flags.trusted_ca_file.as_os_str().is_empty();
-        let config = if has_files { OnceLock::from(Ok(DialConfig::new(flags)?)) } else { OnceLock::new() };
-        Ok(Self { flags: flags.clone(), local, config })
+        let connector = if has_files { OnceLock::from(Ok(peer_connector(flags)?)) } else { OnceLock::new() };
+        Ok(Self { flags: flags.clone(), local, connector })
     }
 
     /// Returns the source address for new connections.
@@ -142,16 +141,12 @@ impl Dialer {
         self.local
     }
 
-    fn dial_config(&self) -> Result<&DialConfig, &TlsError> {
-        self.config.get_or_init(|| DialConfig::new(&self.flags)).as_ref()
-    }
-
     /// Returns the certificates in use, each labelled as used for `members`. Empty until the configuration is built.
     pub(super) fn loaded(&self) -> Vec<Loaded> {
-        match self.config.get() {
-            Some(Ok(dial_config)) => loaded::at("members", &dial_config.config.current()),
-            _ => Vec::new(),
-        }
+        let Some(Ok(connector)) = self.connector.get() else { return Vec::new() };
+        let mut all = loaded::at("members", &connector.config.current());
+        all.extend(connector.cas.iter().flat_map(|cas| loaded::at("members", &cas.current())));
+        all
     }
 
     /// Performs the handshake. The server's certificate must be valid for `host`.
@@ -159,62 +154,94 @@ impl Dialer {
     /// # Errors
     /// Fails if the handshake or certificate verification fails.
     pub async fn connect(&self, host: &str, stream: TcpStream) -> io::Result<Stream> {
-        let dial_config = self.dial_config().map_err(|reason| io::Error::other(reason.to_string()))?;
-        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let config = Arc::clone(&dial_config.config.current().value.config);
-        let stream = TlsConnector::from(config).connect(name, stream).await.map_err(with_readable_reason)?;
+        let connector = self.connector.get_or_init(|| peer_connector(&self.flags)).as_ref();
+        connector.map_err(|reason| io::Error::other(reason.to_string()))?.connect(host, None, stream).await
+    }
+}
 
-        // Auto-TLS trusts any server, so the name and revocation rules do not apply.
-        if self.flags.auto {
-            return Ok(Stream::new(stream, None));
+fn peer_connector(flags: &TlsFlags) -> Result<Connector, TlsError> {
+    let presented = client_identity(flags)?;
+    let policy =
+        if flags.auto { TrustPolicy::Any } else { trusted_file(flags).map_or(TrustPolicy::System, TrustPolicy::File) };
+    Connector::new(flags, policy, presented, |_| Ok(()))
+}
+
+/// Opens TLS connections with the files as they are at that time. A connection ends once its server is no longer trusted.
+pub struct Connector {
+    /// If there are `cas`, they replace this configuration's verifier.
+    config: Live<BuiltConfig<ClientConfig>>,
+    cas: Option<TrustedCas>,
+    /// The allowed names and the revocation list, which are checked after the handshake. `None` if any server is trusted.
+    rules: Option<CertificateRules>,
+}
+
+impl Connector {
+    /// `check_presented` can refuse the certificate of `presented`, now or after a renewal.
+    ///
+    /// # Errors
+    /// Fails if a file is unusable, naming the flag, the file and the cause.
+    pub fn new(
+        flags: &TlsFlags,
+        policy: TrustPolicy,
+        presented: Option<Pair>,
+        check_presented: fn(&File) -> Result<(), TlsError>,
+    ) -> Result<Self, TlsError> {
+        let trusts_any = matches!(policy, TrustPolicy::Any);
+        let rules = (!trusts_any).then_some(CertificateRules::new(flags)?);
+        let (cas, policy) = match policy {
+            TrustPolicy::File(file) => (Some(Trust::follow(Some(file), suites::provider(flags)?)?), TrustPolicy::Any),
+            policy => (None, policy),
+        };
+
+        let files = presented.iter().flat_map(Pair::paths).collect();
+        let flags = flags.clone();
+        // The closure runs again whenever one of the files changes.
+        let config = Live::new("TLS", files, move || -> Result<_, TlsError> {
+            let config = client_config(&flags, &policy, presented.as_ref());
+            let mut certificates = Vec::new();
+            // This follows the load, so that a certificate that is renewed meanwhile is not used unchecked.
+            if let Some(pair) = &presented {
+                check_presented(&pair.certificate)?;
+                certificates = pair.certificate.describe_leaf()?;
+            }
+            Ok(BuiltConfig { config: Arc::new(config?), certificates })
+        })?;
+        Ok(Self { config, cas, rules })
+    }
+
+    /// Performs the handshake, in which it offers `protocol`. The server's certificate must be valid for `host`.
+    ///
+    /// # Errors
+    /// Fails if the handshake or certificate verification fails.
+    pub async fn connect<Wire>(&self, host: &str, protocol: Option<&str>, stream: Wire) -> io::Result<Stream<Wire>>
+    where
+        Wire: AsyncRead + AsyncWrite + Unpin,
+    {
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        let cas = self.cas.as_ref().map(|cas| (cas, cas.current()));
+        let mut config = ClientConfig::clone(&self.config.current().value.config);
+        config.alpn_protocols.extend(protocol.map(Vec::from));
+        if let Some((_, state)) = &cas {
+            config.dangerous().set_certificate_verifier(Arc::new(Servers::Trusted(Arc::clone(&state.value.config))));
         }
+
+        let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(with_readable_reason)?;
+        let Some(rules) = &self.rules else { return Ok(Stream::new(stream, None)) };
+        let ca_check = cas.map(|(cas, state)| CaCheck::new(cas, &state, CertificateRole::ByServer));
 
         let (_, session) = stream.get_ref();
-        let chain = session.peer_certificates().unwrap_or_default();
-        if let Err(reason) = dial_config.rules.check(chain) {
+        if let Err(reason) = rules.check(session.peer_certificates().unwrap_or_default()) {
             return Err(reject_server(Stream::new(stream, None), reason).await);
         }
-        let revocation = dial_config.rules.revocation_check(chain);
-        Ok(Stream::new(stream, revocation))
+        Ok(Stream::new(stream, rules.revocation_check(ca_check)))
     }
 }
 
 /// Returns the error for a server that this member rejects after the handshake. In TLS 1.3 the server's own verdict
 /// arrives only then, and an operator needs both.
-async fn reject_server(mut stream: Stream, reason: InvalidCertificate) -> io::Error {
+async fn reject_server(mut stream: impl AsyncRead + Unpin, reason: InvalidCertificate) -> io::Error {
     match timeout(ALERT_WAIT, stream.read_u8()).await {
         Ok(Err(error)) if is_certificate_alert(&error) => io::Error::other(MutualRejection(reason)),
         _ => io::Error::other(reason),
-    }
-}
-
-impl DialConfig {
-    fn new(flags: &TlsFlags) -> Result<Self, TlsError> {
-        let presented = client_identity(flags)?;
-        let mut files: Vec<_> = presented.iter().flat_map(Pair::paths).collect();
-        let trust_policy = if flags.auto {
-            TrustPolicy::Any
-        } else if flags.trusted_ca_file.as_os_str().is_empty() {
-            TrustPolicy::System
-        } else {
-            files.push(flags.trusted_ca_file.clone());
-            TrustPolicy::File(File::new(&format!("--{}trusted-ca-file", flags.prefix), &flags.trusted_ca_file))
-        };
-
-        let rules = CertificateRules::new(flags)?;
-        let flags = flags.clone();
-        // The closure runs again whenever one of the files changes.
-        let config = Live::new("TLS", files, move || -> Result<_, TlsError> {
-            let config = Arc::new(client_config(&flags, &trust_policy, presented.as_ref())?);
-            let mut certificates = Vec::new();
-            if let Some(pair) = &presented {
-                certificates.extend(pair.certificate.describe_leaf()?);
-            }
-            if let TrustPolicy::File(cas) = &trust_policy {
-                certificates.extend(cas.describe_cas()?);
-            }
-            Ok(BuiltConfig { config, certificates })
-        })?;
-        Ok(Self { config, rules })
     }
 }

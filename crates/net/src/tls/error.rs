@@ -46,6 +46,8 @@ pub enum InvalidCertificate {
     NotYetValid { subject: String, time: String },
     #[error("the certificate of {subject} is revoked")]
     Revoked { subject: String },
+    #[error("the CA that vouched for the certificate of {subject} has left the trusted file")]
+    NoLongerTrusted { subject: String },
     /// The revocation list cannot be loaded, for this reason.
     #[error("{0}")]
     RevocationsUnknown(String),

@@ -55,7 +55,9 @@ impl File {
         Self { flag: setting.to_owned(), path: PathBuf::new(), embedded: Some(content.into()) }
     }
 
-    pub(super) fn fail(&self, reason: impl std::fmt::Display) -> TlsError {
+    /// Returns an error that names this file and its flag.
+    #[must_use]
+    pub fn fail(&self, reason: impl std::fmt::Display) -> TlsError {
         if self.embedded.is_some() {
             return TlsError::Embedded { setting: self.flag.clone(), reason: reason.to_string() };
         }
@@ -113,20 +115,18 @@ impl File {
 
     /// Describes the first certificate of a chain.
     pub(super) fn describe_leaf(&self) -> Result<Vec<Certificate>, TlsError> {
-        self.describe(false)
+        self.describe(&self.certificates()?[..1], /* is_ca */ false)
     }
 
-    /// Describes all certificates of a CA file.
-    pub(super) fn describe_cas(&self) -> Result<Vec<Certificate>, TlsError> {
-        self.describe(true)
-    }
-
-    fn describe(&self, is_ca: bool) -> Result<Vec<Certificate>, TlsError> {
-        let certificates = self.certificates()?;
-        let presented = if is_ca { &certificates[..] } else { &certificates[..1] };
+    /// Describes `certificates`, which were read from this file.
+    pub(super) fn describe(
+        &self,
+        certificates: &[CertificateDer<'_>],
+        is_ca: bool,
+    ) -> Result<Vec<Certificate>, TlsError> {
         let read =
             |certificate| Certificate::read(self.path.clone(), certificate, is_ca).map_err(|reason| self.fail(reason));
-        presented.iter().map(read).collect()
+        certificates.iter().map(read).collect()
     }
 
     /// The trusted certificates. One that is not a CA is trusted only for itself.

@@ -24,7 +24,7 @@ pub fn certificates(input: &[u8]) {
 
     let chain = file.certificates().unwrap_or_else(|_| vec![CertificateDer::from(rest)]);
     let readable = chain.iter().all(|one| CertificateInfo::read(one).is_ok());
-    assert_eq!(file.describe_cas().is_ok(), readable && file.certificates().is_ok());
+    assert_eq!(file.describe(&chain, /* is_ca */ true).is_ok(), readable);
 
     // These may fail, but must not panic.
     let _ = super::leaf::Leaf::new(rest);

@@ -31,7 +31,7 @@ pub struct Loaded {
     pub error: String,
 }
 
-/// A TLS configuration and its certificates.
+/// A part of a TLS configuration, and the certificates in it.
 pub(super) struct BuiltConfig<Config> {
     pub(super) config: Arc<Config>,
     pub(super) certificates: Vec<Certificate>,

@@ -1,8 +1,8 @@
 //! TLS configuration, handshakes and peer identity.
 //!
 //! Where client certificates are required, only those certified by a trusted CA are accepted. Changes to certificate,
-//! key, CA and CRL files take effect at the next handshake, and only a revocation ends an open connection. No
-//! handshake lasts longer than `--tls-handshake-timeout`.
+//! key, CA and CRL files take effect at the next handshake, and only a revocation or the removal of its CA ends an
+//! open connection (`withdrawal`). No handshake lasts longer than `--tls-handshake-timeout`.
 //!
 //! # Invariants
 //!
@@ -11,7 +11,7 @@
 //!   against a real etcd).
 //! - *A partial update has no effect.* The old pair stays in use until a new certificate's key is present
 //!   (`reload::tests`). The exception is an unreadable CRL, which rejects all certificates, as in etcd.
-//! - *Sessions are never resumed*, so a session ticket cannot bypass revocation.
+//! - *Sessions are never resumed*, so a session ticket cannot bypass a revocation or the removal of a CA.
 //! - *Unusable files fail start-up*, with an error that names the flag and the file.
 //!
 //! # Handshake steps
@@ -47,10 +47,11 @@ mod stream;
 mod suites;
 mod trust;
 mod verify;
+mod withdrawal;
 
 pub use self::{
     certificate::{Caller, PresentedCertificate},
-    dial::{Dialer, TrustPolicy, client_config, is_certificate_alert},
+    dial::{Connector, Dialer, TrustPolicy, client_config, is_certificate_alert},
     error::{InvalidCertificate, TlsError},
     files::{File, Pair},
     loaded::{Certificate, Certificates, Loaded},

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use rustls::{ServerConfig, server::danger::ClientCertVerifier, sign::SingleCertAndKey};
+use rustls::{ConfigBuilder, ServerConfig, WantsVerifier, sign::SingleCertAndKey};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 
@@ -21,19 +21,28 @@ use super::{
     files::{File, Pair},
     loaded::{self, BuiltConfig, Loaded},
     suites,
-    trust::{Clients, Trust},
+    trust::{CertificateRole, Clients, Trust, TrustedCas},
     verify::{self, CertificateRules},
+    withdrawal::CaCheck,
 };
 use crate::{reload::Live, tls::TlsFlags};
 
 /// ALPN protocols for clients and probes. Go clients require `h2`.
-const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+const HTTP2_FIRST: Protocols = [b"h2", b"http/1.1"];
+const HTTP1_FIRST: Protocols = [b"http/1.1", b"h2"];
+
+type Protocols = [&'static [u8]; 2];
 
 /// A TLS acceptor.
 pub struct Server {
     /// The listener's name, for the log.
     listener: &'static str,
-    config: Live<BuiltConfig<ServerConfig>>,
+    /// Holds the protocol versions and cipher suites.
+    builder: ConfigBuilder<ServerConfig, WantsVerifier>,
+    presented: Live<BuiltConfig<SingleCertAndKey>>,
+    /// `None` if clients are not asked for a certificate.
+    cas: Option<TrustedCas>,
+    is_client_cert_optional: bool,
     rules: Arc<CertificateRules>,
     /// Accept a certificate that names hosts only from those hosts.
     checks_source_address: bool,
@@ -67,57 +76,32 @@ impl Server {
         checks_source_address: bool,
         handshake_timeout: Duration,
     ) -> Result<Self, TlsError> {
-        let prefix = flags.prefix;
         let pair = server_pair(flags)?;
+        let provider = suites::provider(flags)?;
         // Only outbound connections use this pair. Load it here to report a bad file at once.
         if let Some(outbound_pair) = client_pair(flags)? {
-            let provider = suites::provider(flags)?;
             outbound_pair.load(&provider)?;
         }
 
-        let ca_file = (!flags.trusted_ca_file.as_os_str().is_empty())
-            .then(|| File::new(&format!("--{prefix}trusted-ca-file"), &flags.trusted_ca_file));
-        let mut files = pair.paths().to_vec();
-        files.extend(ca_file.as_ref().map(|file| file.path.clone()));
-
-        let asks_for_cert = flags.requires_client_cert();
-        let cert_rules = Arc::new(CertificateRules::new(flags)?);
-        let rules = Arc::clone(&cert_rules);
-        let mandatory = !flags.client_cert_optional;
-        let versions = suites::versions(flags);
-        let provider = suites::provider(flags)?;
+        let rules = Arc::new(CertificateRules::new(flags)?);
+        let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&suites::versions(flags))
+            .map_err(TlsError::Versions)?;
+        let follow_cas = || Trust::follow(trusted_file(flags), Arc::clone(&provider));
+        let cas = flags.requires_client_cert().then(follow_cas).transpose()?;
 
         // The closure runs again whenever one of the files changes.
-        let config = Live::new("TLS", files, move || -> Result<_, TlsError> {
-            let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-                .with_protocol_versions(&versions)
-                .map_err(TlsError::Versions)?;
-            let builder = if asks_for_cert {
-                let trust = Trust::load(ca_file.as_ref(), Arc::clone(&provider))?;
-                let clients: Arc<dyn ClientCertVerifier> =
-                    Arc::new(Clients { trust, rules: Arc::clone(&rules), mandatory });
-                builder.with_client_cert_verifier(clients)
-            } else {
-                builder.with_no_client_auth()
-            };
-
-            let presented = SingleCertAndKey::from(pair.load(&provider)?);
-            let mut config = builder.with_cert_resolver(Arc::new(presented));
-            // A resumed session skips chain verification, so it would outlive an expired certificate.
-            config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
-            config.send_tls13_tickets = 0;
-            config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-
-            let mut certificates = pair.certificate.describe_leaf()?;
-            if let Some(ca_file) = &ca_file {
-                certificates.extend(ca_file.describe_cas()?);
-            }
-            Ok(BuiltConfig { config: Arc::new(config), certificates })
+        let presented = Live::new("TLS", pair.paths().to_vec(), move || -> Result<_, TlsError> {
+            let config = Arc::new(SingleCertAndKey::from(pair.load(&provider)?));
+            Ok(BuiltConfig { config, certificates: pair.certificate.describe_leaf()? })
         })?;
         Ok(Self {
             listener,
-            config,
-            rules: cert_rules,
+            builder,
+            presented,
+            cas,
+            is_client_cert_optional: flags.client_cert_optional,
+            rules,
             checks_source_address,
             handshake_timeout,
             rejection_log: RejectionLog::default(),
@@ -125,7 +109,9 @@ impl Server {
     }
 
     pub(super) fn loaded(&self) -> Vec<Loaded> {
-        loaded::at(self.listener, &self.config.current())
+        let mut all = loaded::at(self.listener, &self.presented.current());
+        all.extend(self.cas.iter().flat_map(|cas| loaded::at(self.listener, &cas.current())));
+        all
     }
 
     /// Performs the handshake, and returns the client's identity if it sent a certificate. `from` is `None` for a
@@ -137,8 +123,7 @@ impl Server {
     where
         Wire: AsyncRead + AsyncWrite + Unpin,
     {
-        let config = Arc::clone(&self.config.current().value.config);
-        self.accept_with(config, stream, from).await
+        self.accept_with(HTTP2_FIRST, stream, from).await
     }
 
     /// Like [`Self::accept`], but selects HTTP/1.1 for a client that offers both versions of HTTP.
@@ -149,17 +134,15 @@ impl Server {
     where
         Wire: AsyncRead + AsyncWrite + Unpin,
     {
-        let mut config = Arc::clone(&self.config.current().value.config);
-        Arc::make_mut(&mut config).alpn_protocols.reverse();
-        self.accept_with(config, stream, from).await
+        self.accept_with(HTTP1_FIRST, stream, from).await
     }
 
-    async fn accept_with<Wire>(&self, config: Arc<ServerConfig>, stream: Wire, from: Option<IpAddr>) -> Accepted<Wire>
+    async fn accept_with<Wire>(&self, protocols: Protocols, stream: Wire, from: Option<IpAddr>) -> Accepted<Wire>
     where
         Wire: AsyncRead + AsyncWrite + Unpin,
     {
         let from = from.map(|from| from.to_canonical());
-        let handshake = tokio::time::timeout(self.handshake_timeout, self.handshake(config, stream, from));
+        let handshake = tokio::time::timeout(self.handshake_timeout, self.handshake(protocols, stream, from));
         let outcome = handshake.await.unwrap_or(Err(HandshakeError::TimedOut));
         if let Err(reason) = &outcome {
             self.rejection_log.log(self.listener, from, reason);
@@ -167,27 +150,50 @@ impl Server {
         outcome
     }
 
-    async fn handshake<Wire>(&self, config: Arc<ServerConfig>, stream: Wire, from: Option<IpAddr>) -> Accepted<Wire>
+    async fn handshake<Wire>(&self, protocols: Protocols, stream: Wire, from: Option<IpAddr>) -> Accepted<Wire>
     where
         Wire: AsyncRead + AsyncWrite + Unpin,
     {
+        let cas = self.cas.as_ref().map(|cas| (cas, cas.current()));
+        let config = self.config(cas.as_ref().map(|(_, state)| &state.value.config), protocols);
         let stream = TlsAcceptor::from(config).accept(stream).await.map_err(with_readable_reason)?;
         let (_, session) = stream.get_ref();
-        let caller = match session.peer_certificates() {
-            None => None,
-            Some(chain) => {
-                let caller = self.rules.check(chain).map_err(HandshakeError::Certificate)?;
-                if self.checks_source_address
-                    && let Some(from) = from
-                {
-                    verify::check_source_address(&caller, from).await.map_err(HandshakeError::Certificate)?;
-                }
-                Some(Arc::new(caller))
-            }
-        };
-        let revocation = session.peer_certificates().and_then(|chain| self.rules.revocation_check(chain));
-        Ok((Stream::new(stream, revocation), caller))
+        let Some(chain) = session.peer_certificates() else { return Ok((Stream::new(stream, None), None)) };
+        let ca_check = cas.map(|(cas, state)| CaCheck::new(cas, &state, CertificateRole::ByClient));
+
+        let caller = self.rules.check(chain).map_err(HandshakeError::Certificate)?;
+        if self.checks_source_address
+            && let Some(from) = from
+        {
+            verify::check_source_address(&caller, from).await.map_err(HandshakeError::Certificate)?;
+        }
+        Ok((Stream::new(stream, self.rules.revocation_check(ca_check)), Some(Arc::new(caller))))
     }
+
+    /// Returns the configuration for one handshake. Without `trust`, it asks for no client certificate.
+    fn config(&self, trust: Option<&Arc<Trust>>, protocols: Protocols) -> Arc<ServerConfig> {
+        let builder = match trust {
+            Some(trust) => self.builder.clone().with_client_cert_verifier(Arc::new(Clients {
+                trust: Arc::clone(trust),
+                rules: Arc::clone(&self.rules),
+                mandatory: !self.is_client_cert_optional,
+            })),
+            None => self.builder.clone().with_no_client_auth(),
+        };
+        let presented = Arc::clone(&self.presented.current().value.config);
+
+        let mut config = builder.with_cert_resolver(presented);
+        // A resumed session skips chain verification, so it would outlive an expired certificate or a removed CA.
+        config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        config.alpn_protocols = protocols.map(<[u8]>::to_vec).to_vec();
+        Arc::new(config)
+    }
+}
+
+pub(super) fn trusted_file(flags: &TlsFlags) -> Option<File> {
+    let path = &flags.trusted_ca_file;
+    (!path.as_os_str().is_empty()).then(|| File::new(&format!("--{}trusted-ca-file", flags.prefix), path))
 }
 
 /// Returns the server certificate and key.

@@ -1,4 +1,4 @@
-//! An established TLS connection, which ends when the other side's certificate is revoked.
+//! An established TLS connection, which ends when the other side's certificate is revoked or loses its CA.
 
 use std::{
     io::{self, IoSlice},
@@ -15,16 +15,16 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-use super::revoked::RevocationCheck;
+use super::withdrawal::RevocationCheck;
 
 /// How soon a connection without traffic notices a revocation.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A client or server TLS stream. Every read and write fails once the revocation list names the other side.
+/// A client or server TLS stream. Every read and write fails once the other side is no longer trusted.
 #[derive(Debug)]
 pub struct Stream<Wire = TcpStream> {
     tls: TlsStream<Wire>,
-    /// `None` without a revocation list, or if the other side has no certificate.
+    /// `None` if the other side has no certificate, or no file can withdraw it.
     revocation: Option<RevocationCheck>,
     /// Exists only while a read waits, so that the stream can move to another runtime between two reads.
     idle_timer: Option<Pin<Box<Sleep>>>,
@@ -44,7 +44,9 @@ impl<Wire> Stream<Wire> {
     }
 
     fn check_revocation(&mut self) -> io::Result<()> {
-        self.revocation.as_mut().map_or(Ok(()), RevocationCheck::repeat).map_err(io::Error::other)
+        let Some(revocation) = &mut self.revocation else { return Ok(()) };
+        let (_, session) = self.tls.get_ref();
+        revocation.repeat(session.peer_certificates().unwrap_or_default()).map_err(io::Error::other)
     }
 
     /// Makes the task read again after the idle interval at the latest.

@@ -21,8 +21,13 @@ use super::{
     error::{InvalidCertificate, TlsError},
     files::File,
     leaf::{Leaf, OverOriginal},
+    loaded::BuiltConfig,
     verify::CertificateRules,
 };
+use crate::reload::Live;
+
+/// The CAs of a trusted file. They reload on their own, so that a broken certificate or key cannot keep a CA trusted.
+pub(super) type TrustedCas = Arc<Live<BuiltConfig<Trust>>>;
 
 /// A set of trusted certificates.
 #[derive(Debug)]
@@ -68,6 +73,21 @@ impl Trust {
         Self::of(&certificates, file, provider)
     }
 
+    /// Like [`Self::load`], and loads `file` again whenever it changes.
+    pub(super) fn follow(file: Option<File>, provider: Arc<CryptoProvider>) -> Result<TrustedCas, TlsError> {
+        let paths = file.iter().map(|file| file.path.clone()).collect();
+        let load = move || -> Result<_, TlsError> {
+            let provider = Arc::clone(&provider);
+            let Some(file) = &file else {
+                return Ok(BuiltConfig { config: Arc::new(Self::load(None, provider)?), certificates: Vec::new() });
+            };
+            let cas = file.ca_certificates()?;
+            let config = Arc::new(Self::of(&cas, Some(file), provider)?);
+            Ok(BuiltConfig { config, certificates: file.describe(&cas, /* is_ca */ true)? })
+        };
+        Live::new("TLS", paths, load).map(Arc::new)
+    }
+
     /// Trusts `certificates`. An unusable one is an error in `file`, or is skipped if that is `None`.
     pub(super) fn of(
         certificates: &[CertificateDer<'_>],
@@ -95,8 +115,39 @@ impl Trust {
         Ok(Self { anchors, pinned, names, provider })
     }
 
+    /// Whether every certificate that `other` trusts is trusted here too.
+    pub(super) fn includes(&self, other: &Self) -> bool {
+        self.pinned.is_superset(&other.pinned)
+    }
+
+    /// Whether the chain of an earlier handshake is trusted, as of that handshake.
+    pub(super) fn still_accepts(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        handshake_time: UnixTime,
+        role: CertificateRole,
+    ) -> bool {
+        // A CA may have been renewed with the same key since, so its validity may begin later.
+        let had_not_expired =
+            |ca: &CertificateInfo| !matches!(ca.check_time(handshake_time), Err(InvalidCertificate::Expired { .. }));
+        self.check_with(had_not_expired, certificate, intermediates, handshake_time, role).is_ok()
+    }
+
     fn check(
         &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+        role: CertificateRole,
+    ) -> Result<(), rustls::Error> {
+        self.check_with(|ca| ca.check_time(now).is_ok(), certificate, intermediates, now, role)
+    }
+
+    /// Uses only the CAs for which `is_valid` holds.
+    fn check_with(
+        &self,
+        is_valid: impl Fn(&CertificateInfo) -> bool,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
@@ -110,7 +161,7 @@ impl Trust {
         }
 
         // A trusted certificate that is not a CA stands only for itself.
-        let valid = self.anchors.iter().filter(|(_, info)| info.is_ca && info.check_time(now).is_ok());
+        let valid = self.anchors.iter().filter(|(_, info)| info.is_ca && is_valid(info));
         let anchors: Vec<_> = valid.map(|(anchor, _)| anchor.clone()).collect();
         let leaf = Leaf::new(certificate)?;
         // The issuer signed the original certificate, so each algorithm is wrapped to verify that instead of the copy.
@@ -146,7 +197,7 @@ fn to_rustls_error(error: webpki::Error) -> rustls::Error {
 
 /// Verifies clients. The name and revocation rules run inside the handshake, so that a rejected client receives an alert.
 pub(super) struct Clients {
-    pub(super) trust: Trust,
+    pub(super) trust: Arc<Trust>,
     pub(super) rules: Arc<CertificateRules>,
     pub(super) mandatory: bool,
 }
@@ -213,7 +264,7 @@ impl ClientCertVerifier for Clients {
 /// Verifies server certificates.
 #[derive(Debug)]
 pub(super) enum Servers {
-    Trusted(Trust),
+    Trusted(Arc<Trust>),
     /// Accepts any certificate, but still verifies that the server holds its key.
     Any(Arc<CryptoProvider>),
 }
@@ -275,5 +326,50 @@ impl ServerCertVerifier for Servers {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+    use std::time::{Duration, SystemTime};
+
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+
+    use super::*;
+
+    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+    /// The validity is given in days since 1970.
+    fn params(is_ca: bool, (first, last): (u32, u32)) -> CertificateParams {
+        let mut params = CertificateParams::default();
+        params.not_before = (SystemTime::UNIX_EPOCH + DAY * first).into();
+        params.not_after = (SystemTime::UNIX_EPOCH + DAY * last).into();
+        params.is_ca = if is_ca { IsCa::Ca(BasicConstraints::Unconstrained) } else { IsCa::NoCa };
+        params
+    }
+
+    #[test]
+    fn an_open_connection_outlives_the_expiry_and_the_renewal_of_its_certificates() {
+        let [ca_key, other_key, leaf_key] = [(); 3].map(|()| KeyPair::generate().unwrap());
+        let issuer = Issuer::new(params(true, (1, 20)), &ca_key);
+        let leaf = params(false, (5, 15)).signed_by(&leaf_key, &issuer).unwrap();
+        let handshake_time = UnixTime::since_unix_epoch(DAY * 10);
+
+        for (case, key, validity, expected) in [
+            ("both have expired since", &ca_key, (1, 20), true),
+            ("the CA was renewed since", &ca_key, (18, 40), true),
+            ("the CA had expired", &ca_key, (1, 9), false),
+            ("another CA has the same name", &other_key, (1, 20), false),
+        ] {
+            let ca = params(true, validity).self_signed(key).unwrap();
+            let trust = Trust::of(&[ca.der().clone()], None, Arc::new(crate::tls::crypto_provider())).unwrap();
+            assert_eq!(
+                trust.still_accepts(leaf.der(), &[], handshake_time, CertificateRole::ByClient),
+                expected,
+                "{case}"
+            );
+        }
     }
 }

@@ -14,7 +14,8 @@ use super::{
     error::{InvalidCertificate, TlsError},
     files::File,
     leaf::Leaf,
-    revoked::{RevocationCheck, Revoked},
+    revoked::Revoked,
+    withdrawal::{CaCheck, RevocationCheck},
 };
 use crate::reload::Live;
 use crate::{
@@ -81,9 +82,9 @@ impl CertificateRules {
         Ok(caller)
     }
 
-    /// Returns the check that detects a revocation after the handshake, if there is a revocation list.
-    pub(super) fn revocation_check(&self, chain: &[CertificateDer<'_>]) -> Option<RevocationCheck> {
-        self.revoked.as_ref().map(|list| RevocationCheck::new(Arc::clone(list), chain))
+    /// Returns the check that detects a revocation or a removed CA after the handshake.
+    pub(super) fn revocation_check(&self, cas: Option<CaCheck>) -> Option<RevocationCheck> {
+        RevocationCheck::new(self.revoked.clone(), cas)
     }
 }
 

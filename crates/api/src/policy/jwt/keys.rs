@@ -11,6 +11,7 @@ use p521::ecdsa::{
     signature::{Signer as _, Verifier as _},
 };
 use ring::{
+    digest::{SHA256, digest},
     hmac,
     rand::SystemRandom,
     signature::{
@@ -120,6 +121,24 @@ pub(crate) struct Keys {
     method: Method,
     private: Option<Private>,
     public: Public,
+    id: KeyId,
+}
+
+/// Tells apart the keys that verify tokens. It stays the same when a file is rewritten with the same key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct KeyId([u8; 8]);
+
+impl KeyId {
+    fn of(key: &[u8]) -> Self {
+        Self(*digest(&SHA256, key).as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
+    }
+}
+
+/// Omits the digest, against which a secret could be guessed.
+impl fmt::Debug for KeyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("KeyId")
+    }
 }
 
 enum Private {
@@ -132,8 +151,8 @@ enum Private {
 }
 
 enum Public {
-    /// HMAC verifies with the signing secret.
-    Secret(hmac::Key),
+    /// HMAC verifies with the signing secret, whose bytes follow.
+    Secret(hmac::Key, Vec<u8>),
     Ring(Verification, Vec<u8>),
     P521(Box<P521Public>),
 }
@@ -151,8 +170,10 @@ impl Keys {
     /// Parses the contents of the key files.
     pub(super) fn new(method: Method, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self, KeyError> {
         let secret = |algorithm| {
-            let key = hmac::Key::new(algorithm, private.ok_or(KeyError::Missing)?);
-            Ok(Self { method, private: Some(Private::Secret(key.clone())), public: Public::Secret(key) })
+            let bytes = private.ok_or(KeyError::Missing)?;
+            let key = hmac::Key::new(algorithm, bytes);
+            let public = Public::Secret(key.clone(), bytes.to_vec());
+            Ok(Self { method, private: Some(Private::Secret(key)), public, id: KeyId::of(bytes) })
         };
         match method {
             Method::Hs256 => return secret(hmac::HMAC_SHA256),
@@ -170,13 +191,25 @@ impl Keys {
         {
             return Err(KeyError::Mismatch);
         }
-        let public = verifying_key(method, derived.or(configured).ok_or(KeyError::Missing)?)?;
-        Ok(Self { method, private: private.map(|(private, _)| private), public })
+        let public = derived.or(configured).ok_or(KeyError::Missing)?;
+        let id = KeyId::of(&public);
+        Ok(Self { method, private: private.map(|(private, _)| private), public: verifying_key(method, public)?, id })
     }
 
     /// Takes a public key in the format of [`read_public`]. Returns `None` for a method with a shared secret.
     pub(crate) fn verifying(method: Method, public: Vec<u8>) -> Option<Self> {
-        Some(Self { method, private: None, public: verifying_key(method, public).ok()? })
+        let id = KeyId::of(&public);
+        Some(Self { method, private: None, public: verifying_key(method, public).ok()?, id })
+    }
+
+    pub(super) fn id(&self) -> KeyId {
+        self.id
+    }
+
+    /// Whether a half-written copy of the file of `whole` could give these keys. Any text is a valid secret, whereas half
+    /// of a PEM file is no key.
+    pub(super) fn may_be_part_of(&self, whole: &Self) -> bool {
+        matches!((&self.public, &whole.public), (Public::Secret(_, part), Public::Secret(_, all)) if all.starts_with(part))
     }
 
     pub(super) fn method(&self) -> Method {
@@ -204,7 +237,7 @@ impl Keys {
 
     pub(super) fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         match &self.public {
-            Public::Secret(key) => hmac::verify(key, message, signature).is_ok(),
+            Public::Secret(key, _) => hmac::verify(key, message, signature).is_ok(),
             Public::Ring(algorithm, key) => UnparsedPublicKey::new(*algorithm, key).verify(message, signature).is_ok(),
             Public::P521(key) => {
                 P521Signature::from_slice(signature).is_ok_and(|signature| key.verify(message, &signature).is_ok())

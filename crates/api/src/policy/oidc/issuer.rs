@@ -1,6 +1,12 @@
 //! A trusted issuer and its public keys, which it publishes as JSON Web Keys (RFC 7517).
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
+};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use conclave_net::tls::der;
@@ -26,6 +32,22 @@ pub struct Issuer {
     pub(super) audience: String,
     pub(super) max_lifetime: Duration,
     keys: Vec<Arc<Key>>,
+    pub(super) standing: Standing,
+}
+
+/// Tells the calls that an issuer's tokens opened whether that issuer has been withdrawn since. A withdrawal is final,
+/// so an issuer that returns with new keys revives no such call.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Standing(Arc<AtomicBool>);
+
+impl Standing {
+    pub(super) fn withdraw(&self) {
+        self.0.store(true, SeqCst);
+    }
+
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.0.load(SeqCst)
+    }
 }
 
 struct Key {
@@ -65,6 +87,7 @@ impl Issuer {
             audience: audience.to_owned(),
             max_lifetime,
             keys: usable,
+            standing: Standing::default(),
         })
     }
 
@@ -75,7 +98,26 @@ impl Issuer {
 
     /// Drops the keys that `other` lacks.
     pub fn retain_keys_of(&mut self, other: &Self) {
-        self.keys.retain(|key| other.keys.iter().any(|shared| shared.public == key.public));
+        self.keys.retain(|key| other.has_key(key));
+    }
+
+    fn has_key(&self, key: &Key) -> bool {
+        self.keys.iter().any(|own| own.public == key.public)
+    }
+
+    /// Whether only their keys can tell the tokens of the two apart.
+    pub(super) fn is_alike(&self, other: &Self) -> bool {
+        self.name == other.name && self.url == other.url && self.audience == other.audience
+    }
+
+    /// Whether this issuer, which is one of the `former` ones, is among the `current` ones and has a key there.
+    ///
+    /// It may have replaced all its keys. But if one of several alike issuers has gone, other keys are another issuer's.
+    pub(super) fn remains(&self, former: &[Self], current: &[Self]) -> bool {
+        let count_alike = |issuers: &[Self]| issuers.iter().filter(|issuer| issuer.is_alike(self)).count();
+        let may_have_gone = count_alike(current) < count_alike(former);
+        let mut keys = current.iter().filter(|issuer| issuer.is_alike(self)).flat_map(|issuer| &issuer.keys);
+        keys.any(|key| !may_have_gone || self.has_key(key))
     }
 
     pub(super) fn check_signature(&self, token: &Parts<'_>) -> Result<(), Refusal> {

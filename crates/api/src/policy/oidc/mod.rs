@@ -10,6 +10,7 @@
 //! - No address in a token is contacted.
 //! - The cache holds only what a signature proves. It is dropped when any key changes, and each use checks the expiry
 //!   and the binding.
+//! - A call outlives its token and that token's key, but not the removal of its issuer or of all the issuer's keys.
 //! - All refusals look alike to the client. The log names the cause, and never the token.
 
 mod binding;
@@ -26,7 +27,10 @@ mod token;
 use std::{
     collections::HashMap,
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
     time::{Duration, Instant},
 };
 
@@ -57,6 +61,7 @@ const MAX_KEY_WAITERS: usize = 1_024;
 /// The issuers that a member trusts.
 pub struct Oidc {
     trust: Mutex<Arc<Trust>>,
+    withdrawals: AtomicU64,
     refusals: RefusalLog,
     key_waiters: Semaphore,
 }
@@ -70,14 +75,41 @@ struct Trust {
 
 impl Default for Oidc {
     fn default() -> Self {
-        Self { trust: Mutex::default(), refusals: RefusalLog::default(), key_waiters: Semaphore::new(MAX_KEY_WAITERS) }
+        Self {
+            trust: Mutex::default(),
+            withdrawals: AtomicU64::new(0),
+            refusals: RefusalLog::default(),
+            key_waiters: Semaphore::new(MAX_KEY_WAITERS),
+        }
     }
 }
 
 impl Oidc {
     /// Replaces all issuers.
-    pub fn set_issuers(&self, issuers: Vec<Issuer>) {
-        *lock(&self.trust) = Arc::new(Trust { issuers, verified: Mutex::default() });
+    pub fn set_issuers(&self, mut issuers: Vec<Issuer>) {
+        let mut trust = lock(&self.trust);
+        let former = &trust.issuers;
+        let with_keys = former.iter().filter(|issuer| issuer.key_count() > 0);
+        let (kept, withdrawn): (Vec<_>, Vec<_>) = with_keys.partition(|issuer| issuer.remains(former, &issuers));
+
+        for issuer in withdrawn {
+            issuer.standing.withdraw();
+            self.withdrawals.fetch_add(1, SeqCst);
+        }
+
+        // Alike issuers share one standing, so that removing a duplicate ends nothing.
+        let mut known: Vec<_> = kept.into_iter().filter(|issuer| !issuer.standing.is_withdrawn()).cloned().collect();
+        for issuer in &mut issuers {
+            let alike = known.iter().find(|known| known.is_alike(issuer));
+            issuer.standing = alike.map(|known| known.standing.clone()).unwrap_or_default();
+            known.push(issuer.clone());
+        }
+        *trust = Arc::new(Trust { issuers, verified: Mutex::default() });
+    }
+
+    /// Counts the issuers that were removed or left without keys.
+    pub(crate) fn withdrawals(&self) -> u64 {
+        self.withdrawals.load(SeqCst)
     }
 
     pub fn write_metrics(&self, text: &mut Text) {
@@ -126,17 +158,17 @@ impl Oidc {
     pub(crate) fn identify(&self, view: &ReadView, token: &[u8], client: Option<SocketAddr>) -> Option<Arc<BoundUser>> {
         let token = token.trim_ascii();
         let verified = self.trust().verify(token, seconds_now());
-        let user = verified.and_then(|verified| BoundUser::find(&view.view, &verified.role_prefix));
+        let user = verified.and_then(|verified| BoundUser::find(&view.view, &verified)).map(Arc::new);
         user.inspect_err(|refusal| self.refusals.record(*refusal, token, client)).ok()
     }
 
     /// Like [`Self::identify`], for a token that was given as the password of `user`.
     pub(crate) fn logs_in(&self, view: &ReadView, user: &str, token: &[u8], client: Option<SocketAddr>) -> bool {
         let Some(bound) = self.identify(view, token, client) else { return false };
-        if bound.name != user {
+        if bound.name() != user {
             self.refusals.record(Refusal::OtherUser, token.trim_ascii(), client);
         }
-        bound.name == user
+        bound.name() == user
     }
 
     fn trust(&self) -> Arc<Trust> {

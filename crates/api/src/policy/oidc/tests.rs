@@ -72,6 +72,36 @@ fn a_key_may_have_standard_base64_and_an_empty_method() {
 }
 
 #[test]
+fn an_issuer_is_withdrawn_only_with_its_entry_or_its_last_key() {
+    let [(old, token), (new, _)] = samples().first_chunk().unwrap().clone();
+    let issuer = |audience, keys: &[&Value]| {
+        let keys: Vec<_> = keys.iter().copied().cloned().collect();
+        Issuer::new("i", audience, Duration::from_secs(600), &keys).unwrap()
+    };
+    let own = || issuer("a", &[&old]);
+    let mut renamed = own();
+    renamed.name = "other".to_owned();
+
+    for (case, steps, is_withdrawn) in [
+        ("new keys", vec![vec![issuer("a", &[&old, &new])], vec![issuer("a", &[&new])]], false),
+        ("new keys at once", vec![vec![issuer("a", &[&new])]], false),
+        ("a removed duplicate", vec![vec![own(), own()], vec![own()]], false),
+        ("a removed other audience", vec![vec![issuer("b", &[&old]), own()], vec![own()]], false),
+        ("no keys", vec![vec![issuer("a", &[])]], true),
+        ("another audience", vec![vec![issuer("b", &[&old])]], true),
+        ("another name", vec![vec![renamed]], true),
+        ("a return with new keys", vec![vec![], vec![issuer("a", &[&new])]], true),
+        ("an ignored namesake takes over", vec![vec![own(), issuer("a", &[])], vec![issuer("a", &[&new])]], true),
+    ] {
+        let oidc = trusting(std::slice::from_ref(&old)).unwrap();
+        let verified = oidc.trust().verify(token.as_bytes(), 1_000.0).unwrap();
+        steps.into_iter().for_each(|issuers| oidc.set_issuers(issuers));
+        assert_eq!(verified.issuer.is_withdrawn(), is_withdrawn, "{case}");
+        assert!(!is_withdrawn || oidc.withdrawals() > 0, "{case}");
+    }
+}
+
+#[test]
 fn a_flood_of_refusals_hides_no_other_cause() {
     let log = RefusalLog::default();
     let start = Instant::now();

@@ -3,7 +3,10 @@
 use conclave_wire::Binding;
 use serde::Deserialize;
 
-use super::{issuer::Issuer, refusal::Refusal};
+use super::{
+    issuer::{Issuer, Standing},
+    refusal::Refusal,
+};
 use crate::policy::jwt::parts::Parts;
 
 /// A Pod's token has about 1 KiB.
@@ -36,6 +39,7 @@ pub(super) struct Verified {
     /// Stands for the issuer's name and the subject ([`Binding::role_prefix`]).
     pub(super) role_prefix: String,
     pub(super) accepted_until: f64,
+    pub(super) issuer: Standing,
 }
 
 /// Removes the scheme `Bearer`, in any case, from the value of a header.
@@ -115,6 +119,7 @@ impl Claims {
         }
 
         let subject = self.sub.as_ref().filter(|subject| !subject.is_empty()).ok_or(Refusal::NoSubject)?;
-        Ok(Verified { role_prefix: Binding::role_prefix(&issuer.name, subject), accepted_until })
+        let role_prefix = Binding::role_prefix(&issuer.name, subject);
+        Ok(Verified { role_prefix, accepted_until, issuer: issuer.standing.clone() })
     }
 }

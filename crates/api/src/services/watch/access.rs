@@ -13,7 +13,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use conclave_state::{
-    auth::{self, PermittedRanges},
+    auth::PermittedRanges,
     error::Error,
     watch::{Frame, Input},
 };
@@ -21,7 +21,7 @@ use conclave_wire::{conclave::raft::v1::Caller, etcdserverpb::WatchResponse};
 use prost::Message;
 
 use super::{Stream, cancel_reason};
-use crate::{Api, pipeline::metadata::Metadata, policy::withdrawal::admitted_account};
+use crate::{Api, pipeline::metadata::Metadata, policy::auth_changes::AuthStatus};
 
 /// etcd's watch ID in a progress notification for the whole stream.
 const ALL_WATCHERS: i64 = -1;
@@ -37,7 +37,7 @@ pub(super) struct Access<'a> {
     api: &'a Api,
     metadata: &'a Metadata,
     /// The status at the last check.
-    seen: auth::Status,
+    seen: AuthStatus,
     admission: Admission,
     /// The ranges that the user could read at the last check. `None` without a user.
     readable: Option<Arc<PermittedRanges>>,
@@ -47,7 +47,7 @@ pub(super) struct Access<'a> {
 impl<'a> Access<'a> {
     pub(super) fn new(api: &'a Api, metadata: &'a Metadata) -> Self {
         let seen = api.auth_changes.status();
-        let admission = if seen.enabled { Admission::Pending } else { Admission::WithoutAuth };
+        let admission = if seen.stored.enabled { Admission::Pending } else { Admission::WithoutAuth };
         Self { api, metadata, seen, admission, readable: None, screen: Screen::default() }
     }
 
@@ -91,7 +91,7 @@ impl<'a> Access<'a> {
             Admission::Pending | Admission::WithoutAuth => None,
             Admission::As(caller) => Some(caller),
         };
-        let Some(account) = admitted_account(&view, self.metadata, caller)? else {
+        let Some(account) = self.api.admitted_account(&view, self.metadata, caller)? else {
             self.admission = Admission::WithoutAuth;
             self.readable = None;
             return Ok(());
