@@ -1,4 +1,4 @@
-//! The requests of an HTTP probe. Only the status code is reported, so a probe cannot relay a response.
+//! The requests of an HTTP probe. A member reports only the status code, so its probe cannot relay a response.
 
 use std::future::pending;
 
@@ -16,6 +16,7 @@ use super::{Attempt, Connection, ExchangeError, InvalidCheck, Outcome, Probe, Tl
 use crate::model::Pairs;
 
 const MAX_REDIRECTS: usize = 10;
+const MAX_REPORTED_URL_CHARS: usize = 200;
 const MAX_HEAD_BYTES: usize = 64 << 10;
 /// The body is read and discarded, so that the application sees no reset.
 const MAX_BODY_BYTES: usize = 4 << 20;
@@ -171,7 +172,7 @@ pub(super) async fn probe(
             && !attempt.may_leave_host
             && ![request_url.host(), machine_url.host()].contains(&hop.url.host())
         {
-            return Err(Outcome::Warned("a redirect to another host is not followed".to_owned()));
+            return Err(redirect_not_followed(&hop.url));
         }
         if !is_redirected {
             attempt.http_status.get_or_init(|| response.status);
@@ -183,6 +184,15 @@ pub(super) async fn probe(
         }
     }
     Err(Outcome::Failed(format!("more than {MAX_REDIRECTS} redirects")))
+}
+
+/// Others can read the reason, so it omits the URL's credentials and query.
+fn redirect_not_followed(target: &Url) -> Outcome {
+    let url = format!("{}://{}", target.scheme(), &target[Position::BeforeHost..Position::AfterPath]);
+    let query = if target.query().is_some() { " with its query" } else { "" };
+    Outcome::Failed(format!(
+        "a redirect to another host is not followed; if that is this program, check {url:.MAX_REPORTED_URL_CHARS$}{query} instead"
+    ))
 }
 
 async fn exchange(
@@ -231,6 +241,14 @@ mod tests {
         Options,
         probe::{Guard, ProbeOptions},
     };
+
+    #[test]
+    fn the_reason_for_a_redirect_names_its_target_without_secrets() {
+        let target = Url::parse("https://user:secret@web.test:8443/health?token=secret#secret").expect("a URL");
+        let outcome = redirect_not_followed(&target);
+        let reason = outcome.reason().unwrap_or_default();
+        assert!(reason.ends_with("check https://web.test:8443/health with its query instead"), "{reason}");
+    }
 
     #[tokio::test]
     async fn a_response_may_precede_the_request_and_end_after_its_status() {

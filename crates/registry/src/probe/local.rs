@@ -14,7 +14,7 @@ impl Probe {
         self.run_anywhere(options, time_limit, /* may_leave_host */ true).await
     }
 
-    /// Like [`Self::run_locally`], but no other host, such as that of a login page, decides the result.
+    /// Like [`Self::run_locally`], but a redirect to another host, such as that of a login page, fails the probe.
     pub async fn run_on_one_host(&self, options: &ProbeOptions, time_limit: Duration) -> (Health, String) {
         self.run_anywhere(options, time_limit, /* may_leave_host */ false).await
     }

@@ -243,7 +243,7 @@ struct Attempt<'a> {
     time_limit: Duration,
     deadline: Instant,
     user_agent: &'static str,
-    /// Whether a redirect to another host is followed. If not, it ends the probe with a warning.
+    /// Whether a redirect to another host is followed. If not, it fails the probe.
     may_leave_host: bool,
     /// The status that ended an HTTP probe.
     http_status: OnceLock<::http::StatusCode>,

@@ -297,12 +297,12 @@ async fn a_command_checks_a_program_without_a_port() -> Result<()> {
 
 #[tokio::test]
 async fn an_https_program_is_checked_at_its_own_address() -> Result<()> {
-    // Its page is a redirect to a host that refuses connections.
+    // One page redirects within the server, and another to a host that refuses connections.
     const PROGRAM: &str = "import http.server, ssl, sys
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
-        self.send_response(302)
-        self.send_header('Location', 'http://127.0.0.2:1/login')
+        self.send_response(200 if self.path == '/health' else 302)
+        self.send_header('Location', '/health' if self.path == '/' else 'http://127.0.0.2:1/login')
         self.end_headers()
 server = http.server.HTTPServer((sys.argv[1], int(sys.argv[2])), Handler)
 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -316,14 +316,15 @@ server.serve_forever()";
     fs::write(&file, identity.cert.pem() + &identity.signing_key.serialize_pem())?;
     let pem = file.path().display();
 
-    for (flag, expected) in [
-        ("", "Registered"),
-        ("--check-tls-name=web.test", "Registered"),
-        ("--check-tls-name=other.test", "TLS certificate is untrusted"),
+    for (flags, expected) in [
+        ("--check=/", "Registered"),
+        ("--check=/ --check-tls-name=web.test", "Registered"),
+        ("--check=/ --check-tls-name=other.test", "TLS certificate is untrusted"),
+        ("--check=/elsewhere", "check http://127.0.0.2:1/login instead"),
     ] {
         let (host, port) = free_ports().map(|(address, _)| (address.ip(), address.port()))?;
         let line = format!(
-            "SSL_CERT_FILE={pem} exec $CTL service register web https://{host}:{port} --check=/ {flag} -- \
+            "SSL_CERT_FILE={pem} exec $CTL service register web https://{host}:{port} {flags} -- \
              python3 -c \"{PROGRAM}\" {host} {port} {pem}"
         );
         Running::shell(&server, &line)?.wait_for_log(expected).await?;
