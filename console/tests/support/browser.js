@@ -9,7 +9,7 @@ import { PASSWORD, TIMEOUT_MS, until } from "./cluster.js";
 export const LAPTOP = { width: 1366, height: 860 };
 export const PHONE = { width: 360, height: 740 };
 
-export function launch() {
+export function launch(...moreArgs) {
   const executablePath = process.env.CHROMIUM ?? execFileSync("sh", ["-c", "command -v chromium"]).toString().trim();
   const args = [
     "--disable-gpu",
@@ -18,6 +18,7 @@ export function launch() {
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
+    ...moreArgs,
   ];
   return chromium.launch({ executablePath, args });
 }

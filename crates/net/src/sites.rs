@@ -6,8 +6,8 @@
 //! - The site points its own host name at this port (*DNS rebinding*, CVE-2018-5702). The browser then sees a single
 //!   origin, and only `Host` reveals the site. So a browser is served only under a name that no other site controls.
 //!
-//! Programs are served under any name, because they reach a port through Services and load balancers that it does not
-//! know.
+//! Programs reach a port through Services and load balancers that it does not know, so their names are not checked. But
+//! some send a GET exactly as a page can, like the `fetch` of Node.js. They too need a name that no other site controls.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -18,12 +18,15 @@ use crate::tls::PresentedCertificate;
 /// In either list of a [`SitePolicy`], this allows everything.
 pub const ANY: &str = "*";
 
+/// The endings of host names that nobody can register in the public DNS.
+const PRIVATE_SUFFIXES: [&str; 4] = [".svc", ".cluster.local", ".localhost", ".internal"];
+
 /// Exceptions to the rule. By default, there are none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SitePolicy {
     /// The other origins whose pages are served.
     pub origins: BTreeSet<String>,
-    /// The host names under which browsers are served without TLS, besides IP addresses and `localhost`.
+    /// The host names under which browsers are served without TLS, besides IP addresses and private names.
     pub hosts: BTreeSet<String>,
 }
 
@@ -31,7 +34,11 @@ pub struct SitePolicy {
 pub enum Refusal {
     #[error("This port does not serve the pages of other origins.")]
     OtherOrigin,
-    #[error("To prevent DNS rebinding, browsers are not served under the host name {0:?}. Use an IP address.")]
+    #[error(
+        "To prevent DNS rebinding, this request is not served under the host name {0:?}. Use an IP address, a name \
+         without a dot, or one that ends in one of these: {suffixes}",
+        suffixes = PRIVATE_SUFFIXES.join(" ")
+    )]
     UnknownHost(String),
 }
 
@@ -63,28 +70,61 @@ impl SitePolicy {
         if is_cross_origin(request) && !is_visit(request) {
             return Err(Refusal::OtherOrigin);
         }
-        if request.headers.contains_key(header::ORIGIN) || is_browser(request) {
-            return self.check_host(request);
+        let may_be_page = request.headers.contains_key(header::ORIGIN) || is_browser(request);
+        if may_be_page && !is_safe_from_rebinding(request) && !self.knows_host(request) {
+            return Err(Refusal::UnknownHost(host(request)));
         }
         Ok(())
     }
 
-    /// Applies the rule for browsers to any request.
-    ///
-    /// # Errors
-    /// Refuses a host name that another site may control.
-    pub fn check_host(&self, request: &Parts) -> Result<(), Refusal> {
+    /// Returns whether the request uses TLS, an IP address, `localhost` or a listed name.
+    #[must_use]
+    pub fn knows_host(&self, request: &Parts) -> bool {
         let host = host(request);
-        let is_known = host == "localhost"
+        uses_tls(request)
+            || host == "localhost"
             || ip_address(&host).is_some()
-            || self.hosts.iter().any(|name| name == ANY || name.eq_ignore_ascii_case(&host));
-        if is_known || uses_tls(request) { Ok(()) } else { Err(Refusal::UnknownHost(host)) }
+            || self.hosts.iter().any(|name| name == ANY || name.eq_ignore_ascii_case(&host))
     }
 
     #[must_use]
     pub fn lists_origin(&self, request: &Parts) -> bool {
         self.origins.contains(ANY) || text(request, "origin").is_some_and(|origin| self.origins.contains(origin))
     }
+}
+
+/// Returns whether a rebound page cannot have made the request, or would gain nothing by it. No list of names applies then.
+#[must_use]
+pub fn is_safe_from_rebinding(request: &Parts) -> bool {
+    uses_tls(request)
+        || is_write_of_program(request)
+        || is_status_path(request.uri.path())
+        || is_private(&host(request))
+}
+
+/// With these methods, a browser always sends one of the two headers, and a page cannot remove them.
+fn is_write_of_program(request: &Parts) -> bool {
+    matches!(request.method, Method::POST | Method::PUT | Method::DELETE)
+        && !request.headers.contains_key(header::ORIGIN)
+        && !request.headers.contains_key("sec-fetch-site")
+}
+
+/// Monitors often send a browser's headers.
+fn is_status_path(path: &str) -> bool {
+    // Only a plain name may follow, because some ports resolve dots and escapes to another path.
+    let is_single_check = (path.strip_prefix("/livez/").or_else(|| path.strip_prefix("/readyz/")))
+        .is_some_and(|check| check.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'));
+    is_single_check || matches!(path, "/health" | "/livez" | "/readyz" | "/version" | "/metrics")
+}
+
+/// Returns whether no other site can control `host`.
+fn is_private(host: &str) -> bool {
+    // A final dot only turns off the resolver's search domains.
+    let name = host.strip_suffix('.').unwrap_or(host);
+    !host.contains('.')
+        || name == "localhost"
+        || ip_address(host).is_some()
+        || PRIVATE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
 /// Returns whether the browser says that another origin caused the request.
@@ -125,7 +165,8 @@ fn is_browser(request: &Parts) -> bool {
         text(request, "user-agent").is_some_and(|agent| agent.starts_with("Mozilla/") && !agent.contains("PowerShell"));
 
     // Firefox lets a page replace `User-Agent` and `Accept-Language`. But the page cannot remove the latter, change
-    // `Connection`, or add `Sec-Fetch-Mode`. The `fetch` of Node sends that header, and that of Deno no `Connection`.
+    // `Connection`, or add `Sec-Fetch-Mode`. The `fetch` of Deno sends no `Connection`, and that of older versions of Node
+    // sends `Sec-Fetch-Mode`. Newer ones count as a browser. `Priority` would not help, because a page can suppress it.
     let is_disguised = has("accept-language")
         && !has("sec-fetch-mode")
         && (text(request, "accept-language") != Some("*") || text(request, "connection") == Some("keep-alive"));
@@ -177,7 +218,11 @@ mod tests {
 
     /// Returns the status for a GET with these header lines.
     fn status(policy: &SitePolicy, host: &str, lines: &[&str]) -> u16 {
-        let mut request = http::Request::get("/").header("host", host);
+        status_of("GET", "/", policy, host, lines)
+    }
+
+    fn status_of(method: &str, path: &str, policy: &SitePolicy, host: &str, lines: &[&str]) -> u16 {
+        let mut request = http::Request::builder().method(method).uri(path).header("host", host);
         for (name, value) in lines.iter().filter_map(|line| line.split_once(": ")) {
             request = request.header(name, value);
         }
@@ -192,11 +237,11 @@ mod tests {
             &["user-agent: node", "accept-language: *", "sec-fetch-mode: cors", "connection: keep-alive"],
             &["user-agent: Deno/2.1", "accept-language: *"],
             &["user-agent: Mozilla/5.0 (Windows NT 10.0; en-US) WindowsPowerShell/5.1"],
-            &[SOCKET, "origin: http://conclave.default.svc:2379"],
-            &[SOCKET, "origin: conclave.default.svc"],
+            &[SOCKET, "origin: http://db.example:2379"],
+            &[SOCKET, "origin: db.example"],
             &[SOCKET, "origin: http://localhost/"],
         ] {
-            assert_eq!(status(&SitePolicy::default(), "conclave.default.svc:2379", headers), 200, "{headers:?}");
+            assert_eq!(status(&SitePolicy::default(), "db.example:2379", headers), 200, "{headers:?}");
         }
     }
 
@@ -230,6 +275,43 @@ mod tests {
         ] {
             assert_eq!(status(&SitePolicy::default(), "site.example:2379", headers), 421, "{headers:?}");
             assert_eq!(status(&listed, "site.example:2379", headers), 200, "{headers:?}");
+        }
+    }
+
+    #[test]
+    fn a_browser_is_served_only_under_names_that_nobody_can_register() {
+        let private = "db DB:1 a.b.svc a.b.svc.cluster.local a.b.svc.cluster.local.:1 a.localhost localhost. a.Internal \
+                       10.0.0.1:1 [::1]:1 [::ffff:10.0.0.1]";
+        let public = "a.example a.example. example. a.svc.example a.xsvc a.local a.xcluster.local a.internal.example:1 \
+                      localhost.example 10.0.0.1.example";
+        for (hosts, expected) in [(private, 200), (public, 421)] {
+            for host in hosts.split(' ') {
+                assert_eq!(status(&SitePolicy::default(), host, &[BROWSER]), expected, "{host}");
+                assert_eq!(status(&SitePolicy::default(), host, &[BROWSER, "origin: http://b.example"]), 403, "{host}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_public_name_serves_the_writes_of_programs_and_the_status_pages() {
+        const OWN: &str = "origin: http://site.example";
+        for (method, path, header, expected) in [
+            ("POST", "/", "", 200),
+            ("PUT", "/", "", 200),
+            ("DELETE", "/", "", 200),
+            ("HEAD", "/", "", 421),
+            ("POST", "/", OWN, 421),
+            ("POST", "/", "origin: null", 403),
+            ("PUT", "/", "sec-fetch-site: same-origin", 421),
+            ("GET", "/health?serializable=true", "", 200),
+            ("GET", "/readyz/data_corruption", "", 200),
+            ("GET", "/metrics", OWN, 200),
+            ("GET", "/metrics", "origin: http://other.example", 403),
+            ("GET", "/v1/kv/health", "", 421),
+            ("GET", "/readyz/..%2fv1%2fkv%2fa", "", 421),
+        ] {
+            let status = status_of(method, path, &SitePolicy::default(), "site.example", &[BROWSER, header]);
+            assert_eq!(status, expected, "{method} {path} {header}");
         }
     }
 

@@ -216,8 +216,9 @@ flags! {
         "cors" Origins, "", Works,
             "Other origins whose pages may call the client port, as http://a:8080,https://b. * allows all. None by default.";
         "host-whitelist" Text, "", Works,
-            "Host names accepted in HTTP requests without TLS. * allows all. By default, programs may use any name, and \
-             browsers only IP addresses, localhost and the advertised names, which prevents DNS rebinding.";
+            "All public host names for HTTP without TLS, and all names and addresses for the console. * allows all, \
+             except for the console. By default, browsers may use only the advertised public names, which prevents DNS \
+             rebinding. IP addresses and private names, such as *.svc, always work for the APIs.";
     }
     "Auth" {
         "auth-token" Text, "simple", Works,

@@ -1,6 +1,6 @@
 //! Applies `--cors` and `--host-whitelist` to the rule of [`conclave_net::sites`].
 //!
-//! | Port | Pages of the origins in `--cors` | Programs under a name that `--host-whitelist` lacks |
+//! | Port | Pages of the origins in `--cors` | A program's GET under a public name that `--host-whitelist` lacks |
 //! |---|---|---|
 //! | Client | Served | Refused |
 //! | Consul | Refused | Refused |
@@ -18,6 +18,10 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header, request
 use super::{plain, reply};
 use crate::config::Config;
 
+/// Listing one name would otherwise lock out the users of another.
+const WHOLE_LIST: &str =
+    "That flag must list every public name that clients use, and every name or address at which you open the console.";
+
 /// Each `refuse_*` method returns the response to a request that it does not allow.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
@@ -25,7 +29,8 @@ pub struct Access {
     other_ports: SitePolicy,
     /// This has no [`ANY`], so that no flag exposes the console to DNS rebinding.
     console: SitePolicy,
-    /// The only host names for requests without TLS. If it is empty, programs may use any.
+    /// The only names for the console, and the only public ones for the requests that a page could make. If it is empty,
+    /// programs may use any.
     whitelist: BTreeSet<String>,
 }
 
@@ -77,28 +82,35 @@ impl Access {
         self.other_ports.check(parts).err().map(explain)
     }
 
-    /// Only browsers use the console, so it takes every request for a browser's.
+    /// Only browsers use the console, so it takes every request for a browser's. A private name does not suffice.
     #[must_use]
     pub fn refuse_console_host(&self, parts: &Parts) -> Option<Response<Bytes>> {
-        self.refuse_unlisted_host(parts).or_else(|| self.console.check_host(parts).err().map(explain))
+        if self.console.knows_host(parts) && self.passes_whitelist(parts) {
+            return None;
+        }
+
+        let host = sites::host(parts);
+        let address = if self.whitelist.is_empty() { "an IP address or TLS" } else { "TLS" };
+        let text = format!(
+            "To prevent DNS rebinding, the console is not served under the host name {host:?}. Use {address}, or add the \
+             name to --host-whitelist.\n{WHOLE_LIST}\n"
+        );
+        Some(plain(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
     #[must_use]
     pub fn refuse_unlisted_host(&self, parts: &Parts) -> Option<Response<Bytes>> {
-        if self.whitelist.is_empty() || sites::uses_tls(parts) {
-            return None;
-        }
-        let host = sites::host(parts);
-        if self.whitelist.contains(&host) {
+        if self.passes_whitelist(parts) || sites::is_safe_from_rebinding(parts) {
             return None;
         }
 
+        let host = sites::host(parts);
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
-        let text = format!(
-            "\nThe Host header {host:?} is not in --host-whitelist, which protects against DNS rebinding (CVE-2018-5702).\n\n\
-             Add it with --host-whitelist={host}, or use TLS.\n\n"
-        );
-        Some(plain(StatusCode::MISDIRECTED_REQUEST, text))
+        Some(explain(Refusal::UnknownHost(host)))
+    }
+
+    fn passes_whitelist(&self, parts: &Parts) -> bool {
+        self.whitelist.is_empty() || sites::uses_tls(parts) || self.whitelist.contains(&sites::host(parts))
     }
 
     fn add_cors_headers(&self, request: &Parts, response: &mut HeaderMap) {
@@ -117,9 +129,11 @@ impl Access {
 
 /// Adds the flag that would allow the request.
 fn explain(refusal: Refusal) -> Response<Bytes> {
-    let remedy = match refusal {
-        Refusal::OtherOrigin => "The client port serves the origins that --cors lists.",
-        Refusal::UnknownHost(_) => "You can also add the name to --host-whitelist, or use TLS.",
+    let text = match refusal {
+        Refusal::OtherOrigin => format!("{refusal}\nThe client port serves the origins that --cors lists.\n"),
+        Refusal::UnknownHost(_) => {
+            format!("{refusal}\nYou can also use TLS, or add the name to --host-whitelist.\n{WHOLE_LIST}\n")
+        }
     };
-    plain(refusal.status(), format!("{refusal}\n{remedy}\n"))
+    plain(refusal.status(), text)
 }

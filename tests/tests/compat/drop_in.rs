@@ -332,7 +332,7 @@ fn cors_and_host_checks_match_etcd() -> Result<()> {
         for (method, path, host, origin) in [
             ("GET", "/version", "known.example:5", "http://a.example:80"),
             ("OPTIONS", "/version", "known.example", "http://b.example:80"),
-            ("GET", "/version", "stranger.example", "http://a.example:80"),
+            ("GET", "/debug/vars", "stranger.example", "http://a.example:80"),
             ("POST", "/v3/kv/txn", "known.example", "http://a.example:80"),
             ("OPTIONS", "/v3/kv/txn", "known.example", "http://b.example:80"),
             ("POST", "/v3/kv/txn", "stranger.example", "http://a.example:80"),

@@ -58,7 +58,8 @@ fn a_rebound_page_cannot_pose_as_a_grpc_client() -> Result<()> {
     let proxy = start(Kind::Conclave, "grpc-proxy", &server.client.to_string(), &[])?;
     for (host, status) in [("localhost", 200), ("site.example", 421)] {
         let headers = [("Host", host), ("User-Agent", "Mozilla/5.0"), ("Content-Type", "application/grpc")];
-        let response = Connection::new(TcpStream::connect(proxy.address)?).call("GET", "/metrics", &headers, "")?;
+        let response =
+            Connection::new(TcpStream::connect(proxy.address)?).call("GET", "/proxy/metrics", &headers, "")?;
         ensure!(response.status == status, "{host}: {}", response.status);
     }
     Ok(())

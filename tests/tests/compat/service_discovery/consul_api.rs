@@ -100,8 +100,7 @@ fn records_of_etcds_naming_package_are_served() -> Result<()> {
 #[test]
 fn bad_requests_name_the_cause_and_change_nothing() -> Result<()> {
     const REGISTER: &str = "agent/service/register";
-    // The metrics helper sends the address as `Host`.
-    let member = Member::start(&["--host-whitelist=localhost,127.0.0.1"])?;
+    let member = Member::start(&["--host-whitelist=known.test"])?;
     let probe = json!({ "Name": "a", "Check": { "TCP": member.ports.dns, "Interval": "1s" } }).to_string();
     for (method, path, body, status, cause) in [
         ("PUT", REGISTER, "", 400, "not a JSON object"),

@@ -20,13 +20,6 @@ const BROWSER: (&str, &str) = ("User-Agent", "Mozilla/5.0 (X11; Linux x86_64; rv
 const OTHER_SITE: (&str, &str) = ("Origin", "https://site.example");
 const REBOUND: (&str, &str) = ("Host", "site.example:2379");
 const SERVICE: (&str, &str) = ("Host", "conclave.default.svc:2379");
-const NODE_FETCH: [(&str, &str); 5] = [
-    SERVICE,
-    ("User-Agent", "node"),
-    ("Accept-Language", "*"),
-    ("Sec-Fetch-Mode", "cors"),
-    ("Connection", "keep-alive"),
-];
 const WEBSOCKET: [(&str, &str); 4] = [
     ("Connection", "Upgrade"),
     ("Upgrade", "websocket"),
@@ -51,14 +44,17 @@ async fn check_port(address: SocketAddr, request: &str) -> Result<()> {
     })
     .await?;
 
+    let is_status_page = matches!(request, "GET /metrics" | "GET /version");
+    let unless_status_page = if is_status_page { 200 } else { 421 };
     let cases: [(Headers, u16); 7] = [
-        (&[SERVICE], 200),
-        (&NODE_FETCH, 200),
+        (&[REBOUND], 200),
+        (&[BROWSER, SERVICE], 200),
         (&[BROWSER, ("Origin", "http://localhost"), ("Sec-Fetch-Site", "same-origin")], 200),
         (&[BROWSER, OTHER_SITE], 403),
         (&[BROWSER, ("Sec-Fetch-Site", "cross-site"), ("Sec-Fetch-Mode", "no-cors")], 403),
-        (&[BROWSER, REBOUND], 421),
-        (&[REBOUND, ("Origin", "http://site.example:2379")], 421),
+        // A browser's POST or PUT would have an `Origin`.
+        (&[BROWSER, REBOUND], if request.starts_with("GET") { unless_status_page } else { 200 }),
+        (&[REBOUND, ("Origin", "http://site.example:2379")], unless_status_page),
     ];
     for (headers, status) in cases {
         let response = send(address, request, headers)?;
@@ -157,9 +153,17 @@ fn the_flags_admit_a_browser_application_and_a_reverse_proxy() -> Result<()> {
     ensure!(send(listed.peer, "GET /version", &[BROWSER, OTHER_SITE])? == (403, None));
     let proxied = [BROWSER, ("Host", "ops.example"), ("Origin", "https://ops.example"), ("X-Conclave-Console", "1")];
     ensure!(send(listed.client, "POST /ui/api/Info", &proxied)?.0 == 200);
-    // Members call each other under names that are not listed.
-    ensure!(send(listed.client, "GET /version", &[SERVICE])?.0 == 421);
-    ensure!(send(listed.peer, "GET /version", &[SERVICE])?.0 == 200);
+    for (request, host, status) in [
+        ("GET /debug/vars", REBOUND, 421),
+        ("GET /debug/vars", SERVICE, 200),
+        ("GET /debug/vars", ("Host", "10.0.0.1:2379"), 200),
+        ("GET /version", REBOUND, 200),
+        ("POST /v3/kv/put", REBOUND, 200),
+        ("GET /ui/", SERVICE, 421),
+        ("POST /ui/api/Info", REBOUND, 421),
+    ] {
+        ensure!(send(listed.client, request, &[host])?.0 == status, "{request} with {host:?}");
+    }
 
     let open = start("--cors=* --host-whitelist=*")?;
     ensure!(send(open.client, "POST /v3/kv/put", &[BROWSER, REBOUND, OTHER_SITE])? == (200, Some("*".to_owned())));
