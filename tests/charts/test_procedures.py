@@ -19,6 +19,7 @@ MEMBERS = f"/apis/apps/v1/namespaces/coordination/statefulsets/{NAME}"
 INSTALL = "helm install demo charts/conclave --set 'server.extraArgs={--bcrypt-cost=4}'"
 UPGRADE = "helm upgrade demo charts/conclave --reset-then-reuse-values"
 PLACE = "backup.place.claim=backups"
+NO_LOGIN = ("USER", "PASSWORD")
 
 
 def commands(page: str, heading: str, *programs: str) -> list[str]:
@@ -81,6 +82,48 @@ class Procedure(Operated):
         job = Pod(self, "backup", first(self.manifests(), "CronJob")["spec"]["jobTemplate"]["spec"]["template"]["spec"])
         self.assertEqual(job.start().exit_code(), 0, job.log.read_text())
         return job.log
+
+
+class Password(Procedure):
+    def test_clients_are_served_while_a_release_gets_its_password(self) -> None:
+        name_user, set_password, remove_user = commands("without-operator.md", "Add a password", "helm")
+        self.shell(INSTALL)
+        self.pods = self.start_members()
+        self.restart_members(NAME, 0, 1, 2)
+
+        self.shell(name_user)
+        self.shell(set_password, "have no anonymous user yet")
+        self.roll_out(())
+        self.shell(set_password)
+        self.roll_out(NO_LOGIN)
+
+        member = self.pods[0]
+        self.assertIn("Authentication Status: true", member.ctl("auth", "status"))
+        self.assertIn("--anonymous-user=root is set", member.try_ctl("doctor").stdout)
+        self.shell(f"{UPGRADE} --set service.type=NodePort", "a node port needs credentials")
+
+        self.shell(remove_user)
+        self.roll_out(())
+        self.assertIn("user name is empty", self.pods[0].try_ctl("get", "greeting", without=NO_LOGIN).stderr)
+        for setting in [
+            "auth.anonymousUser=root",
+            "server.extraArgs[0]=--anonymous-user=root",
+            "pod.env[0].name=CONCLAVE_ANONYMOUS_USER,pod.env[0].value=root",
+        ]:
+            self.shell(f"{UPGRADE} --set '{setting}'", "already needs credentials")
+
+    def roll_out(self, without: tuple[str, ...]) -> None:
+        """Restarts one member at a time. In between, the new member's client writes through each of them."""
+        for ordinal, new in reversed(list(enumerate(self.install(self.manifests())))):
+            self.pods[ordinal].stop()
+            self.pods[ordinal] = new
+            self.run_until_ready(self.pods)
+            self.restart_members(NAME, ordinal)
+
+            for pod in self.pods:
+                endpoint = f"--endpoints={pod.address}:2379"
+                result = new.try_ctl(endpoint, "put", "greeting", "hello", without=("ENDPOINTS", *without))
+                self.assertEqual(result.returncode, 0, result.stderr)
 
 
 class Restore(Procedure):

@@ -112,7 +112,7 @@ class Network:
             if manifest["kind"] == "ConclaveCluster":
                 service = manifest["spec"].get("service", {})
             elif manifest["kind"] == "Service" and "type" in manifest["spec"]:
-                # Only charts/conclave decides about a load balancer's node ports.
+                # Only charts/conclave can close a load balancer's node ports. The operator's need a firewall.
                 service = {"allocateLoadBalancerNodePorts": True, **manifest["spec"]}
         return Network(service, has_policy)
 
