@@ -1,4 +1,4 @@
-{{- /* When the cluster has a network policy, and the refusals that keep strangers from its open ports. They match charts/conclave. */}}
+{{- /* When the cluster has a network policy, and the refusals that keep unlisted callers from its open ports. They match charts/conclave. */}}
 
 {{- /* Returns the installed ConclaveCluster. `helm template` sees none. */}}
 {{- define "conclave-cluster.installed" -}}

@@ -1,6 +1,6 @@
 """Takes both cluster charts through each change of their security values, from each installed state.
 
-No Pod is ever replaced, so the old members keep serving beside any new one. The test works out by itself which strangers
+No Pod is ever replaced, so the old members keep serving beside any new one. The test works out by itself which callers
 reach a port that needs no credentials. A change may add only those that it asks for, with Helm and with Argo CD.
 """
 
@@ -19,7 +19,7 @@ Values = dict[str, object]
 """Settings by their full name. `None` removes one."""
 
 Access = set[tuple[str, str]]
-"""Pairs of a stranger and a port that serves it."""
+"""Pairs of a caller and a port that serves it."""
 
 PLAIN = "conclave"
 OPERATED = "conclave-cluster"
@@ -116,7 +116,7 @@ class Network:
                 service = {"allocateLoadBalancerNodePorts": True, **manifest["spec"]}
         return Network(service, has_policy)
 
-    def strangers(self) -> set[str]:
+    def callers(self) -> set[str]:
         kind = self.service.get("type")
         has_node_ports = self.service.get("allocateLoadBalancerNodePorts")
         is_restricted = self.service.get("loadBalancerSourceRanges") and not has_node_ports
@@ -130,7 +130,7 @@ class Network:
             UNCHECKED_OUTSIDER: is_exposed,
             OUTSIDER: is_exposed and not (self.has_policy and keeps_addresses),
         }
-        return {stranger for stranger, does_pass in passes.items() if does_pass}
+        return {caller for caller, does_pass in passes.items() if does_pass}
 
 
 def open_ports(chart: str, values: Values) -> set[str]:
@@ -154,7 +154,7 @@ def new_access(state: State, change: Values, before: Network, after: Network | N
         return set()
     old_ports = open_ports(state.chart, state.running) | open_ports(state.chart, state.values)
     ports = old_ports | open_ports(state.chart, changed(state.values, change))
-    return set(product(after.strangers(), ports)) - set(product(before.strangers(), old_ports))
+    return set(product(after.callers(), ports)) - set(product(before.callers(), old_ports))
 
 
 def asked_for(state: State, change: Values) -> Access:
@@ -171,22 +171,22 @@ def asked_for(state: State, change: Values) -> Access:
 
 
 def beyond_argo(state: State, change: Values) -> Access:
-    """Returns what a chart cannot prevent without seeing the members."""
+    """Returns the access that a chart cannot prevent without seeing the members."""
     values = changed(state.values, change)
-    strangers: set[str] = set()
+    callers: set[str] = set()
     if change == ANONYMOUS:
-        strangers.add(UNCHECKED_POD)
+        callers.add(UNCHECKED_POD)
 
     # Argo CD deletes a policy only after the rest of the change is healthy. With TLS, the operator's chart has none.
     is_default_off = state.chart == OPERATED and change in [without(POLICY), without(NO_TLS)]
     if is_default_off or values.get("networkPolicy.enabled") is False:
-        strangers.add(POD)
+        callers.add(POD)
 
     # Values with credentials may be those of a new release, so they may expose the Service.
     if "service.type" in change and "client" not in open_ports(state.chart, values):
         has_default_policy = state.chart == PLAIN and "networkPolicy.enabled" not in values
-        strangers |= {UNCHECKED_OUTSIDER} if has_default_policy else {UNCHECKED_OUTSIDER, OUTSIDER}
-    return set(product(strangers, ["client", "consul", "zookeeper"]))
+        callers |= {UNCHECKED_OUTSIDER} if has_default_policy else {UNCHECKED_OUTSIDER, OUTSIDER}
+    return set(product(callers, ["client", "consul", "zookeeper"]))
 
 
 def arguments(chart: str, values: Values) -> tuple[str, ...]:
@@ -194,8 +194,8 @@ def arguments(chart: str, values: Values) -> tuple[str, ...]:
     return ("shop", str(ROOT / "charts" / chart), "--disable-openapi-validation", *settings)
 
 
-class Strangers(ControlPlane):
-    def test_no_change_admits_a_stranger_unasked(self) -> None:
+class SecurityChanges(ControlPlane):
+    def test_no_change_admits_a_caller_unasked(self) -> None:
         self.install_definitions()
         self.rendered: dict[tuple[str, ...], Network | None] = {}
         outcomes = []
@@ -231,7 +231,7 @@ class Strangers(ControlPlane):
 
         if state.pending:
             before, network = network, self.upgrade(state.chart, state.values)
-            self.assertLessEqual(network.strangers(), before.strangers(), state)
+            self.assertLessEqual(network.callers(), before.callers(), state)
         return network
 
     def upgrade(self, chart: str, values: Values) -> Network:
@@ -240,7 +240,7 @@ class Strangers(ControlPlane):
         return Network.of(json.loads(result.stdout)["manifest"])
 
     def try_change(self, namespace: str, state: State, change: Values) -> tuple[Network | None, Network | None]:
-        """Returns what Helm and Argo CD would apply."""
+        """Returns the results with Helm and with Argo CD."""
         values = changed(state.values, change)
         by_argo = self.render(state.chart, values)
         if not by_argo:
