@@ -56,6 +56,27 @@ fn the_first_pod_always_requires_client_certificates() {
 }
 
 #[test]
+fn a_load_balancer_that_only_its_ranges_protect_has_no_node_ports() {
+    let service = json!({ "type": "LoadBalancer", "loadBalancerSourceRanges": ["192.0.2.0/24"] });
+    for (mode, plaintext, has_auth, is_closed) in [
+        ("Disabled", false, false, true),
+        ("Auto", true, false, true),
+        ("Auto", true, true, false),
+        ("Auto", false, false, false),
+    ] {
+        let discovery = json!({ "consul": true, "plaintext": plaintext });
+        let mut cluster = cluster(
+            &json!({ "version": "0.8.0", "tls": { "mode": mode }, "discovery": discovery, "service": service }),
+        );
+        cluster.status.get_or_insert_default().auth_enabled = Some(has_auth);
+
+        let spec = manifest::clients(&cluster).spec.unwrap();
+        assert_eq!(spec.allocate_load_balancer_node_ports, is_closed.then_some(false), "{mode} {plaintext}");
+        assert_eq!(spec.external_traffic_policy.as_deref(), is_closed.then_some("Local"), "{mode} {plaintext}");
+    }
+}
+
+#[test]
 fn a_load_balancer_does_not_expose_dns() {
     let discovery = json!({ "dns": true, "consul": true });
     let cluster =

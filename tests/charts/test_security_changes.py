@@ -110,9 +110,9 @@ class Network:
         for manifest in filter(None, yaml.load_all(text, yaml.CSafeLoader)):
             has_policy |= manifest["kind"] == "NetworkPolicy"
             if manifest["kind"] == "ConclaveCluster":
+                # The operator's own tests show that it gives an open cluster's load balancer no node ports.
                 service = manifest["spec"].get("service", {})
             elif manifest["kind"] == "Service" and "type" in manifest["spec"]:
-                # Only charts/conclave can close a load balancer's node ports. The operator's need a firewall.
                 service = {"allocateLoadBalancerNodePorts": True, **manifest["spec"]}
         return Network(service, has_policy)
 

@@ -59,8 +59,14 @@ pub fn clients(cluster: &ConclaveCluster) -> Service {
         ServiceType::NodePort => "NodePort",
         ServiceType::LoadBalancer => "LoadBalancer",
     };
+    // The ranges do not apply to node ports, and a network policy must see the callers' own addresses.
+    let relies_on_ranges = requested.kind == ServiceType::LoadBalancer
+        && !requested.load_balancer_source_ranges.is_empty()
+        && has_open_port(cluster);
     let spec = ServiceSpec {
         type_: Some(kind.to_owned()),
+        allocate_load_balancer_node_ports: relies_on_ranges.then_some(false),
+        external_traffic_policy: relies_on_ranges.then(|| "Local".to_owned()),
         load_balancer_source_ranges: Some(requested.load_balancer_source_ranges.clone())
             .filter(|ranges| !ranges.is_empty()),
         selector: Some(names.role_selector(SERVES)),
@@ -68,6 +74,13 @@ pub fn clients(cluster: &ConclaveCluster) -> Service {
         ..base_spec(cluster)
     };
     Service { metadata, spec: Some(spec), status: None }
+}
+
+/// Returns whether a port of the client Service has neither TLS nor authentication.
+fn has_open_port(cluster: &ConclaveCluster) -> bool {
+    let has_plaintext_port = cluster.spec.discovery.plaintext || cluster.spec.zookeeper.plaintext;
+    let has_auth = cluster.status.as_ref().is_some_and(|status| status.auth_enabled == Some(true));
+    !Names::of(cluster).has_tls() || (has_plaintext_port && !has_auth)
 }
 
 /// Builds the Service that routes to the read replicas, if the spec has any.
