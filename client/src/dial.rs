@@ -128,6 +128,11 @@ impl TransportOptions {
     }
 }
 
+/// Describes why a call failed. The message of a broken connection omits the cause, such as a TLS alert.
+pub(crate) fn failure_cause(status: &tonic::Status) -> String {
+    std::error::Error::source(status).map_or_else(|| status.message().to_owned(), root_cause)
+}
+
 /// Describes the root cause of an error.
 fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut cause = error;

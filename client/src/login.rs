@@ -299,6 +299,6 @@ async fn authenticate(link: &Link, user: &str, password: &str) -> Result<Option<
         Err(status) if status.message() == "etcdserver: authentication is not enabled" => Ok(None),
         Err(status) if classify(&status) == AttemptOutcome::Rejected => Err(Error::Login(status.message().to_owned())),
         // The caller fills in the endpoint, and tries the next one.
-        Err(status) => Err(Error::Unreachable { endpoint: String::new(), why: status.message().to_owned() }),
+        Err(status) => Err(Error::Unreachable { endpoint: String::new(), why: crate::dial::failure_cause(&status) }),
     }
 }

@@ -84,7 +84,9 @@ impl Snapshot {
         let error = match chunks.message().await {
             Ok(chunk) => return Ok(chunk.map(|chunk| chunk.blob)),
             Err(status) if classify(&status) == AttemptOutcome::Rejected => Error::rejected(&status),
-            Err(status) => Error::Unreachable { endpoint: self.endpoint.clone(), why: status.message().to_owned() },
+            Err(status) => {
+                Error::Unreachable { endpoint: self.endpoint.clone(), why: crate::dial::failure_cause(&status) }
+            }
         };
         self.chunks = Err(error.clone());
         Err(error)

@@ -138,7 +138,7 @@ impl KeepAliveTask {
                 AttemptOutcome::Unauthenticated => client.renew_token(&status)?,
                 AttemptOutcome::NotDone | AttemptOutcome::Lost => {
                     let endpoint = client.endpoint(link.index).to_owned();
-                    error_at_deadline = Error::Unreachable { endpoint, why: status.message().to_owned() };
+                    error_at_deadline = Error::Unreachable { endpoint, why: crate::dial::failure_cause(&status) };
                     client.switch_member(&link, &status);
                 }
             }
