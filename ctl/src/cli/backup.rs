@@ -105,6 +105,12 @@ Downloads are kept inside the data directory until the command ends.")]
         /// Succeed without changes if the data directory already holds a member, as in an init container
         #[arg(long)]
         once: bool,
+        /// If no increments reach --to-time, restore the last stored state before it
+        #[arg(long, requires = "to_time")]
+        or_earlier: bool,
+        /// Describe the restored data (JSON) in this file, such as /dev/termination-log in a Pod, even if --once skips the restore
+        #[arg(long, value_name = "FILE")]
+        report: Option<PathBuf>,
     },
     /// Delete old backups and the increments that only they need
     #[command(after_help = "\

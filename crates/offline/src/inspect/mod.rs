@@ -19,6 +19,7 @@ use bytes::Bytes;
 use conclave_node::datadir::{DataDir, DataDirError, Identity};
 use conclave_replica::log::{self, EntryKind, InspectedLog, LogEntry, ReadError};
 use conclave_state::{
+    auth,
     etcd_file::{Export, Measurement},
     state::Point,
 };
@@ -126,6 +127,21 @@ impl State {
     #[must_use]
     pub fn census(&self) -> Census {
         Census::of_store(&self.0.view())
+    }
+
+    #[must_use]
+    pub fn is_auth_enabled(&self) -> bool {
+        auth::status(&self.0.view()).enabled
+    }
+
+    /// Returns the names of the users that have the root role.
+    #[must_use]
+    pub fn root_users(&self) -> Vec<String> {
+        let view = self.0.view();
+        auth::users(&view)
+            .into_iter()
+            .filter(|name| auth::user(&view, name).is_some_and(|user| user.is_root()))
+            .collect()
     }
 
     /// Exports the state as an etcd snapshot. `point` must be [`State::point`]. A large state is sorted in `temp_dir`.

@@ -4,6 +4,7 @@ mod create;
 mod fetch;
 mod list;
 mod prune;
+mod report;
 mod restore;
 mod resume;
 mod run;
@@ -73,14 +74,15 @@ pub(super) async fn run(globals: &Globals, command: Backup) -> Result<(), Failur
             fetch(&location, &manifest, Path::new(file)).await?;
             emit(format!("{} saved at {file}\n", manifest.name).as_bytes())
         }
-        Backup::Restore { args, from, member, moment, once } => {
+        Backup::Restore { args, from, member, moment, once, or_earlier, report } => {
             let name = match args.as_slice() {
                 [] => None,
                 [name] => Some(name.as_str()),
                 _ => return Err(Failure::bad_args("backup restore expects at most one name")),
             };
             let location = open_location("restore", "--from", &from.from, &from.store)?;
-            restore::run(globals, &location, name, &moment, &member, once).await
+            let request = restore::Request { name, target: &moment, once, or_earlier, report: report.as_deref() };
+            restore::run(globals, &location, &member, request).await
         }
         Backup::Prune { args, from, keep, cluster_id, all_clusters, dry_run, verify } => {
             require_no_args("prune", &args)?;

@@ -22,13 +22,14 @@ use conclave_storage::types::Revision;
 
 use super::{
     fetch::{by_name, fetch},
+    report,
     scratch::Scratch,
 };
 use crate::{
     cli::{Globals, NewMember, RestoreTarget},
     commands::restore,
     failure::{Failure, code},
-    print::{Progress, emit, warn},
+    print::{Format, Progress, emit, warn},
 };
 
 /// The input of a restore.
@@ -46,36 +47,60 @@ pub(super) struct Choice {
     furthest: Option<Base>,
 }
 
-/// Restores into a new data directory. With `once`, the command runs unattended, as in an init container, and does
-/// nothing if the directory already holds a member.
+/// The arguments of `backup restore` that do not describe the location or the member.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'r> {
+    pub(super) name: Option<&'r str>,
+    pub(super) target: &'r RestoreTarget,
+    /// The command runs unattended, as in an init container, and does nothing if the directory already holds a member.
+    pub(super) once: bool,
+    pub(super) or_earlier: bool,
+    pub(super) report: Option<&'r Path>,
+}
+
+/// Restores into a new data directory.
 pub(super) async fn run(
     globals: &Globals,
     location: &Location,
-    name: Option<&str>,
-    target: &RestoreTarget,
     member: &NewMember,
-    once: bool,
+    request: Request<'_>,
 ) -> Result<(), Failure> {
     let mut options = restore::member_options(member)?;
     let format = restore::report_format(globals)?;
-    match RestoreDir::may_begin(&options.data_dir) {
-        Err(DataDirError::Occupied(_)) if once => {
-            return emit(
-                format!("{} already holds a member; nothing was restored\n", options.data_dir.display()).as_bytes(),
-            );
+    // Create the file first, so that a bad path cannot fail a restore that is complete.
+    let report_file = request.report.map(report::create).transpose()?;
+
+    let backup = match RestoreDir::may_begin(&options.data_dir) {
+        Err(DataDirError::Occupied(_)) if request.once => {
+            emit(format!("{} already holds a member; nothing was restored\n", options.data_dir.display()).as_bytes())?;
+            None
         }
         Err(error) => return Err(restore::failure(&error.into())),
-        Ok(()) => {}
-    }
+        Ok(()) => fill(&mut options, location, request, format).await?,
+    };
+    let Some(file) = report_file else { return Ok(()) };
+    report::write(file, &options.data_dir, location, request, backup).await
+}
 
+/// Restores into the directory, and prints the result. Returns the backup, or `None` for a snapshot file.
+async fn fill(
+    options: &mut Restore,
+    location: &Location,
+    request: Request<'_>,
+    format: Format,
+) -> Result<Option<Manifest>, Failure> {
+    let target = request.target;
     if let Some(snapshot) = &target.snapshot {
-        let restore_dir = prepare(&mut options, location, Input::SnapshotFile(snapshot)).await?;
+        let restore_dir = prepare(options, location, Input::SnapshotFile(snapshot)).await?;
         let restored = restore::with_progress(|show| options.run_in(restore_dir, show))?;
-        return restore::report(format, snapshot, &options, &restored);
+        return restore::report(format, snapshot, options, &restored).map(|()| None);
     }
 
-    let (Choice { backup, furthest }, until) = choose(location, name, target, once).await?;
-    let restore_dir = prepare(&mut options, location, Input::Backup(&backup, until)).await?;
+    let (Choice { backup, furthest }, until) = match choose_earlier(location, request).await? {
+        Some(earlier) => earlier,
+        None => choose(location, request.name, target, request.once).await?,
+    };
+    let restore_dir = prepare(options, location, Input::Backup(&backup, until)).await?;
     let restored = restore::with_progress(|show| options.run_in(restore_dir, show))?;
     if let Some((revision, furthest)) = target.to_revision.zip(furthest) {
         warn_of_later_writes(revision, restored.origin.index.0, &furthest);
@@ -84,7 +109,36 @@ pub(super) async fn run(
     if origin.began > origin.revision && !origin.bumps_to_clock {
         warn_of_reused_revisions(location, origin.began, origin.began.0.abs_diff(origin.revision.0)).await;
     }
-    restore::report(format, &backup.name, &options, &restored)
+    restore::report(format, &backup.name, options, &restored)?;
+    Ok(Some(backup))
+}
+
+/// Returns the last stored state before the requested time, if the user accepts it and no increments reach that time.
+async fn choose_earlier(location: &Location, request: Request<'_>) -> Result<Option<(Choice, Option<Until>)>, Failure> {
+    let Some(until) = requested_point(request.target).filter(|_| request.or_earlier) else { return Ok(None) };
+    let cluster = request.target.cluster_id.as_deref();
+    let inventory = Inventory::read_for_restore(location).await?;
+    if request.name.is_none() {
+        inventory.check_origin(cluster, request.once)?;
+    }
+
+    let is_candidate = |Base { backup, .. }: &&Base| {
+        backup.is_before(until)
+            && cluster.is_none_or(|id| backup.cluster == id)
+            && request.name.is_none_or(|name| backup.name == name)
+    };
+    let candidates: Vec<_> = inventory.bases().filter(is_candidate).collect();
+    if candidates.iter().any(|base| inventory.chains.increments_to_reach(&base.backup, until).is_ok()) {
+        return Ok(None);
+    }
+    let Some(base) = candidates.into_iter().max_by_key(|base| (base.end().time, base.end().index)) else {
+        return Ok(None);
+    };
+
+    let end = base.end();
+    warn(format_args!("no increments reach that time; restoring the last stored state before it, {end}"));
+    let until = (end.index > base.backup.index).then_some(Until::Index(end.index));
+    Ok(Some((Choice { backup: base.backup.clone(), furthest: None }, until)))
 }
 
 /// Returns the backup that the arguments select, and the point up to which its increments apply.
