@@ -43,7 +43,7 @@ if [ "${1:-}" = --patroni ]; then
 fi
 
 if [ "${1:-}" = --newest ]; then
-  CONCLAVE_BIN=$(realpath "${CONCLAVE_BIN:-$(scripts/build.sh conclave conclavectl conclave-operator)}")
+  CONCLAVE_BIN=$(realpath "${CONCLAVE_BIN:-$(scripts/build.sh conclave conclavectl conclave-operator kubectl-conclave)}")
   KUBERNETES_BIN=$(scripts/kubernetes.sh control-plane)
   HELM=$(scripts/setup.sh helm)
   ETCDCTL=$(scripts/peers.sh)/etcdctl
@@ -278,7 +278,7 @@ grep -qF "both name their cluster shop" "$work/log" || fail "$(cat "$work/log")"
 
 if [ -z "${CONCLAVE_BIN:-}" ]; then
   . scripts/env.sh
-  cargo build --locked --workspace --bin conclave --bin conclavectl --bin conclave-operator
+  cargo build --locked --workspace --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave
   CONCLAVE_BIN=${CARGO_TARGET_DIR:-target}/debug/conclave
 fi
 if command -v micromamba >/dev/null; then

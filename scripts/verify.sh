@@ -48,7 +48,7 @@ programs_of() {
     quick | quick_ignored | console) once programs build "${product[@]}" --test quick ;;
     cluster | single) once cluster-and-single build "${product[@]}" --test cluster --test single --examples ;;
     compat | faults) once "$1" build "${product[@]}" --test "$1" ;;
-    charts) once "$1" build "${product[@]}" --bin conclave-operator --test quick ;;
+    charts) once "$1" build "${product[@]}" --bin conclave-operator --bin kubectl-conclave --test quick ;;
     benchmarks) once "$1" build "${product[@]}" --bin bench --bin conclave-loads ;;
     tools | situation_sample | site_sample) once tools build "${product[@]}" --test tools --bin situations --bin site ;;
   esac
@@ -240,7 +240,7 @@ prove_kubernetes() {
 # The API server of the next version, which lists by RangeStream, over three members whose leader is killed.
 # The charts' tests must also pass on that version.
 prove_apiserver() {
-  cargo build --quiet --locked --workspace --bin conclave --bin conclavectl --bin conclave-operator
+  cargo build --quiet --locked --workspace --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave
   CONCLAVE_BIN=${CARGO_TARGET_DIR:-$PWD/target}/debug/conclave \
     scripts/proof.sh bench apiserver --kubernetes 1.37 --objects 1000 --workers 10
   CONCLAVE_BIN=${CARGO_TARGET_DIR:-$PWD/target}/debug/conclave scripts/charts.sh --newest

@@ -27,6 +27,7 @@ mod reporting;
 mod requests;
 mod resources;
 mod restores;
+mod restores_in_place;
 mod rollbacks;
 mod rollouts;
 mod situations;

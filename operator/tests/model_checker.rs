@@ -1,4 +1,4 @@
-//! Model-checks small clusters. The operator must never break quorum, delete needed data, bootstrap a second cluster,
+//! Model-checks small clusters. The operator must never break quorum, delete needed data, let two clusters serve,
 //! spread a bad change or lower the number of node or zone failures that the cluster survives.
 //! It must reach the desired state once faults stop.
 //!
@@ -9,7 +9,9 @@
 
 use std::time::Instant;
 
-use conclave_operator::plan::{Desired, Lifecycle, Recovery, Request, Retention, Rollout, Serial};
+use conclave_operator::plan::{
+    ClusterId, Desired, Lifecycle, Recovery, Request, RestoreRequest, Retention, Rollout, Serial,
+};
 
 use crate::model::{
     defects::Defect,
@@ -262,6 +264,75 @@ fn evicted_pods_cause_a_permanent_outage_only_if_ignored() {
         assert_eq!(explore(&scenario, None).err(), None);
         let found = explore(&scenario, Some(Defect::EndedPodsIgnored)).err().expect("the checker finds the defect");
         assert!(found.starts_with("it ends") && found.contains(outage) && found.contains("Evict"), "{found}");
+    }
+}
+
+/// Requests a restore of a settled cluster. If it `is_withdrawn`, its operation is deleted at some time.
+fn restore_scenario(replicas: u32, is_withdrawn: bool, faults: Faults) -> Scenario {
+    let restore = Some(RestoreRequest {
+        request: 7,
+        replaces: ClusterId(1),
+        min_wait_s: Some(10),
+        lock_ttl_s: None,
+        is_approved: true,
+        objection: None,
+    });
+    let mut desired_states = vec![desired(replicas), Desired { restore, ..desired(replicas) }];
+    desired_states.extend(is_withdrawn.then(|| desired(replicas)));
+    Scenario { desired_states, settled: true, faults }
+}
+
+#[track_caller]
+fn restore_holds(replicas: u32, is_withdrawn: bool, all_faults: &[Faults]) {
+    for (position, faults) in all_faults.iter().enumerate() {
+        let started = Instant::now();
+        let name = format!("a restore of {replicas} with the faults at position {position}");
+        let tally = explore(&restore_scenario(replicas, is_withdrawn, *faults), None);
+        let tally = tally.unwrap_or_else(|reason| panic!("{name}: {reason}"));
+        println!("{name}: {} states, {:.1} s", tally.states, started.elapsed().as_secs_f32());
+    }
+}
+
+const FAULTS_OF_A_RESTORE: [Faults; 4] = [
+    Faults { late_calls: 1, ..NO_FAULTS },
+    Faults { old_views: 1, ..NO_FAULTS },
+    Faults { lost_statuses: 1, ..NO_FAULTS },
+    Faults { wipes: 1, ..NO_FAULTS },
+];
+
+/// The eviction makes the operator create an old Pod, and that call can be late.
+const LATE_OLD_POD: Faults = Faults { evictions: 1, late_calls: 1, ..NO_FAULTS };
+
+#[test]
+fn a_restore_of_one_member_never_lets_two_clusters_serve() {
+    restore_holds(1, /* is_withdrawn */ true, &FAULTS_OF_A_RESTORE);
+    restore_holds(1, /* is_withdrawn */ false, &[LATE_OLD_POD, Faults { delays: 1, losses: 1, ..NO_FAULTS }]);
+}
+
+#[test]
+fn a_restore_of_three_members_never_lets_two_clusters_serve() {
+    restore_holds(3, /* is_withdrawn */ false, &FAULTS_OF_A_RESTORE);
+}
+
+#[test]
+#[ignore = "long: restores with pairs of faults"]
+fn restores_are_safe_with_pairs_of_faults() {
+    let with_late_call = FAULTS_OF_A_RESTORE.map(|faults| Faults { late_calls: faults.late_calls + 1, ..faults });
+    restore_holds(1, /* is_withdrawn */ true, &with_late_call);
+    restore_holds(3, /* is_withdrawn */ true, &FAULTS_OF_A_RESTORE);
+    restore_holds(3, /* is_withdrawn */ false, &[LATE_OLD_POD]);
+}
+
+#[test]
+fn the_defects_of_a_restore_are_found() {
+    for (defect, is_withdrawn, faults, cause) in [
+        (Defect::SeedNotKept, true, Faults { lost_statuses: 1, ..NO_FAULTS }, "LoseStatus"),
+        (Defect::LateCallsIgnored, false, LATE_OLD_POD, "Arrive"),
+    ] {
+        let found = explore(&restore_scenario(1, is_withdrawn, faults), Some(defect)).err();
+        let found = found.unwrap_or_else(|| panic!("{defect:?} is not found"));
+        println!("{defect:?}: {found}");
+        assert!(found.starts_with("two clusters") && found.contains(cause), "{found}");
     }
 }
 

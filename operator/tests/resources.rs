@@ -3,7 +3,10 @@
 use std::{fs, path::Path};
 
 use conclave_operator::{
-    plan::{ClusterId, MemberId, Moved, Operation, OperationKind, Recovery, Revision, Serial, Stage, Stamp, Status},
+    plan::{
+        ClusterId, MemberId, Moved, Operation, OperationKind, Recovery, RestorePhase, RestoreResult, Restoring,
+        Revision, Serial, Stage, Stamp, Status,
+    },
     resource::{
         ClusterSpec, ConclaveBackup, ConclaveCluster, ConclaveOperation, DiskSpec, Progress, ServerSpec, TlsMode,
         Unreadable, definitions,
@@ -219,6 +222,17 @@ fn statuses() -> Vec<Status> {
         Moved { to: Revision { template: u64::MAX, resources_hash: 1 }, members: [Serial(2), Serial(7)].into() };
     all.push(Status { moved: Some(moved), ..status(Stage::New) });
     all.push(Status { lost_voter: Some(Serial(2)), ..status(Stage::New) });
+    let restoring = Stage::Restoring(Restoring {
+        request: 2,
+        old: ClusterId(0xabc),
+        seed: Serial(7),
+        phase: RestorePhase::Cancelling,
+        since_s: 1,
+        wait_s: 10,
+        interrupted: true,
+    });
+    let last_restore = Some(RestoreResult { request: 2, failure: Some("no such backup".to_owned()) });
+    all.push(Status { last_restore, ..status(restoring) });
     all
 }
 
@@ -269,7 +283,13 @@ fn an_operation_has_exactly_one_valid_task() {
         let operation = ConclaveOperation::new("once", serde_json::from_value(spec).ok()?);
         Some(validate_cel(&operation).is_ok())
     };
+    let restore = json!({ "place": { "claim": "backups" }, "replaces": "c1", "notAfter": "2026-12-24T17:29:59Z" });
+    let mut with_two_points = restore.clone();
+    (with_two_points["toIndex"], with_two_points["toRevision"]) = (7.into(), 7.into());
+    assert_eq!(read(&json!({ "restore": with_two_points })), Some(false));
     for (task, is_taken) in [
+        (json!({ "restore": restore }), true),
+        (json!({ "restore": { "place": { "claim": "backups" } } }), false),
         (json!({ "moveLeader": { "to": "orders-2" } }), true),
         (json!({ "moveLeader": {} }), false),
         (json!({ "restart": {} }), true),

@@ -50,13 +50,17 @@ fn deletion_spares_disks_that_were_never_adopted() {
     assert_eq!(plan(&observed), Plan::Settled);
 }
 
+fn report_with_bootstrap(old: ClusterStatus, claim: Option<&str>) -> ClusterStatus {
+    let bootstrap = claim.map(|claim| json!({ "restore": { "place": { "claim": claim } } }));
+    let mut cluster = cluster(&json!({ "version": "0.4.1", "bootstrap": bootstrap }));
+    cluster.status = Some(old);
+    report(&cluster, &settled(1), &[], &Plan::Settled, None, &Time(Timestamp::UNIX_EPOCH))
+}
+
 /// Reports a running cluster whose `bootstrap` names each of `claims` in turn. Returns `restored` and `restoreSkipped`.
 fn restore_reports<const N: usize>(mut status: ClusterStatus, claims: [Option<&str>; N]) -> [(bool, bool); N] {
     claims.map(|claim| {
-        let bootstrap = claim.map(|claim| json!({ "restore": { "place": { "claim": claim } } }));
-        let mut cluster = cluster(&json!({ "version": "0.4.1", "bootstrap": bootstrap }));
-        cluster.status = Some(status.clone());
-        status = report(&cluster, &settled(1), &[], &Plan::Settled, None, &Time(Timestamp::UNIX_EPOCH));
+        status = report_with_bootstrap(status.clone(), claim);
         (status.restored, status.restore_skipped)
     })
 }
@@ -77,6 +81,25 @@ fn only_the_bootstrap_that_was_restored_is_reported_as_restored() {
         let reports = restore_reports(status, [Some("a"), None, Some("b"), None, Some("a")]);
         assert_eq!(reports, [RESTORED, RESTORED, SKIPPED, RESTORED, RESTORED]);
     }
+}
+
+#[test]
+fn a_skipped_bootstrap_needs_a_decision_unless_an_older_operator_has_accepted_it() {
+    let missed = |mut status: ClusterStatus, claims: &[Option<&str>]| {
+        for claim in claims {
+            status = report_with_bootstrap(status, *claim);
+        }
+        status.restore_missed == Some(true)
+    };
+    let skipped_long_ago = ClusterStatus { restore_skipped: true, ..ClusterStatus::default() };
+    let adopted = ClusterStatus { restore_missed: Some(true), ..skipped_long_ago.clone() };
+
+    assert!(missed(adopted.clone(), &[Some("a"), Some("a")]));
+    assert!(!missed(adopted, &[Some("a"), None]));
+    assert!(!missed(skipped_long_ago.clone(), &[Some("a"), Some("a")]));
+    assert!(missed(skipped_long_ago, &[None, Some("b")]));
+    assert!(missed(ClusterStatus::default(), &[Some("a"), None, Some("b"), Some("b")]));
+    assert!(!missed(ClusterStatus::default(), &[Some("a"), None, Some("a")]));
 }
 
 /// Statuses and claims store the hash, so another value would end `restored` when the operator is upgraded.

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from http.client import HTTPException
 
 from control_plane import ControlPlane
-from pods import ROOT, Manifest, Pod
+from pods import ROOT, TIMEOUT_SECONDS, Manifest, Pod
 
 RESOURCES = "/apis/conclave.dev/v1alpha1/namespaces/coordination"
 CLUSTER = f"{RESOURCES}/conclaveclusters/orders"
@@ -28,11 +28,33 @@ class Member(Pod):
         return original
 
 
+class Job(Member):
+    """A backup or restore Pod."""
+
+    def _local_host(self, name: str, original: str) -> str:
+        return f"//{self.site.address('member')}:" if name == "orders" else original
+
+    def run(self) -> Manifest:
+        """Runs the containers in turn, and returns the Pod's last status."""
+        status: Manifest = {"phase": "Succeeded", "initContainerStatuses": [], "containerStatuses": []}
+        for kind in ["initContainer", "container"]:
+            for container in self.spec.get(f"{kind}s", []):
+                self._spawn(container)
+                assert self.process
+                code = self.process.wait(TIMEOUT_SECONDS)
+                status[f"{kind}Statuses"].append(self.exit_status(container, code))
+                if code != 0:
+                    return {**status, "phase": "Failed"}
+        return status
+
+
 class Operated(ControlPlane):
     member: Member | None = None
     member_uid = ""
     operator: Pod | None = None
     has_cluster = False
+    start_time = ""
+    """The time at which every member claims to have started. By default, it is when its Pod was created."""
     charts = ROOT / "charts"
 
     def release(self, name: str, chart: str, values: Manifest) -> None:
@@ -91,28 +113,40 @@ class Operated(ControlPlane):
         super().until(description, act_and_check)
 
     def _act_as_kubelet(self) -> None:
-        for pod in self.call("GET", "pods")["items"]:
+        pods = self.call("GET", "pods")["items"]
+        if self.member and all(pod["metadata"]["uid"] != self.member_uid for pod in pods):
+            self.member.kill()
+
+        for pod in pods:
             for volume in pod["spec"]["volumes"]:
                 if name := volume.get("secret", {}).get("secretName"):
                     self.mount(self.find(f"secrets/{name}"), name)
                 for source in volume.get("projected", {}).get("sources", []):
                     self.mount(self.find(f"secrets/{source['secret']['name']}"), source["secret"]["name"])
 
+            if pod["spec"]["restartPolicy"] == "Never":
+                if pod["status"]["phase"] == "Pending":
+                    status = Job(self, pod["metadata"]["name"], pod["spec"]).run()
+                    self.call("PATCH", f"pods/{pod['metadata']['name']}/status", {"status": status})
+                continue
             if pod["metadata"]["uid"] != self.member_uid:
                 if self.member:
                     self.member.kill()
                 pod["spec"]["containers"][0]["command"] = [os.environ["CONCLAVE_BIN"], "--bcrypt-cost=4"]
                 # Waiting for an init container runs this method again.
                 self.member_uid = pod["metadata"]["uid"]
-                self.member = Member(self, "member", pod["spec"]).start()
+                self.member = Member(self, "member", pod["spec"])
+                self.member.start()
             self._report_running(pod)
 
     def _report_running(self, pod: Manifest) -> None:
-        started = pod["metadata"]["creationTimestamp"]
+        assert self.member
+        started = self.start_time or pod["metadata"]["creationTimestamp"]
         container = {"name": "conclave", "ready": True, "state": {"running": {"startedAt": started}}}
         status = {
             "phase": "Running",
             "podIP": self.address("member"),
+            "initContainerStatuses": [self.member.exit_status(one, 0) for one in pod["spec"].get("initContainers", [])],
             "containerStatuses": [container],
             # The probe's time changes each second, so the operator does not idle for ten.
             "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": started, "lastProbeTime": now()}],

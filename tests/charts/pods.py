@@ -79,9 +79,19 @@ class Pod:
         text = re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], text)
         text = re.sub(r"//([\w-]+)[\w.-]*:", lambda match: self._local_host(match[1], match[0]), text)
         text = text.replace("0.0.0.0", self.address)
+        text = text.replace("/dev/termination-log", str(self.termination_log(container)))
         for mount in container.get("volumeMounts", []):
             text = re.sub(f"(^|=|file://){mount['mountPath']}", rf"\1{self.volume(mount['name'])}", text)
         return text
+
+    def termination_log(self, container: Manifest) -> Path:
+        return self.site.directory(f"messages-{self.name}") / str(container.get("name"))
+
+    def exit_status(self, container: Manifest, code: int) -> Manifest:
+        """Returns the status that a kubelet reports for a container that has exited."""
+        source = self.termination_log(container) if code == 0 else self.log
+        ended = {"exitCode": code, "message": source.read_text()[-4096:] if source.exists() else ""}
+        return {"name": container["name"], "ready": False, "state": {"terminated": ended}}
 
     def _local_host(self, name: str, original: str) -> str:
         return original if name.isdigit() else f"//{self.site.address(name)}:"
@@ -148,7 +158,7 @@ class Pod:
         try:
             connection.request("GET", request["path"])
             return connection.getresponse().status == 200
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False
         finally:
             connection.close()

@@ -178,6 +178,14 @@ impl DesiredAccess {
         desired
     }
 
+    /// Returns whether an operator has turned authentication on for users that this state would delete, although it leaves
+    /// authentication on. Only `auth: Enabled` creates the user [`MEMBERS`].
+    #[must_use]
+    pub fn lacks_declarations_of(&self, current: &ObservedAccess) -> bool {
+        let is_still_enabled = self.auth_enabled.is_none() && current.auth_enabled && current.has_role(MEMBERS, ROOT);
+        is_still_enabled && current.managed_users().any(|user| !self.keeps(user, current))
+    }
+
     /// Returns whether a managed user stays.
     fn keeps(&self, user: &str, current: &ObservedAccess) -> bool {
         self.keeps_undeclared_users || self.users.contains_key(user) || current.has_role(user, RESTORED_ROLE)

@@ -10,6 +10,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use serde::Deserialize;
 
+use super::Pause;
 use crate::{
     manifest::{MAX_DURATION_S, PRUNE, STORE, attempt_of, is_terminal, last_end},
     report::problem,
@@ -23,7 +24,7 @@ const FIRST_PAUSE_S: u64 = 15;
 const TERMINATION_TIMEOUT_S: u64 = 300;
 /// Time for a Pod to be scheduled, mount its volumes and pull its image.
 const START_TIMEOUT_S: u64 = 600;
-/// Poll interval while the cluster is missing or hibernated.
+/// Poll interval while the cluster is missing, or its backups are paused.
 const CLUSTER_POLL_S: u64 = 30;
 /// A failure time so early that every retry delay has passed.
 const LONG_AGO_S: u64 = 0;
@@ -187,10 +188,10 @@ fn without_pod(backup: &ConclaveBackup, cluster: Option<&ConclaveCluster>, old: 
         return Next { status, action: BackupAction::Idle };
     }
 
-    let reason = match cluster {
+    let reason = match cluster.map(|cluster| Pause::of(cluster, /* is_harmless */ backup.spec.keep.is_none())) {
         None => format!("there is no ConclaveCluster {} in this namespace", backup.spec.cluster),
-        Some(cluster) if cluster.spec.hibernate => "the cluster is hibernated".to_owned(),
-        Some(_) => return Next { action: BackupAction::CreatePod { attempt: old.attempts + 1 }, status: old },
+        Some(Some(pause)) => pause.message().to_owned(),
+        Some(None) => return Next { action: BackupAction::CreatePod { attempt: old.attempts + 1 }, status: old },
     };
     Next { status: BackupStatus { message: reason, ..old }, action: BackupAction::Requeue { after_s: CLUSTER_POLL_S } }
 }

@@ -5,7 +5,7 @@ use kube::ResourceExt;
 
 use crate::{
     manifest::backup_for_schedule,
-    resource::{BackupPhase, ConclaveBackup, ConclaveBackupSchedule},
+    resource::{BackupPhase, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster},
 };
 
 /// Returns the start time of the newest stored backup.
@@ -36,15 +36,22 @@ pub fn is_superseded(backup: &ConclaveBackup, schedule: &ConclaveBackupSchedule)
     !is_stored(backup) && problem(backup).is_some() && backup.spec != backup_for_schedule(schedule, 0).spec
 }
 
-/// Returns whether the schedule has stored a backup since it got its current cluster and location. `backups` must be
-/// sorted with the oldest first.
+/// Returns whether the schedule has stored a backup since it got its current cluster and location, and since a restore or
+/// recovery last replaced that cluster. `backups` must be sorted with the oldest first.
 #[must_use]
-pub fn has_stored(schedule: &ConclaveBackupSchedule, backups: &[ConclaveBackup]) -> bool {
+pub fn has_stored(
+    schedule: &ConclaveBackupSchedule,
+    cluster: Option<&ConclaveCluster>,
+    backups: &[ConclaveBackup],
+) -> bool {
+    let replaced_at = cluster.and_then(|cluster| cluster.status.as_ref()?.replaced_at.as_ref());
+    let is_current =
+        |backup: &ConclaveBackup| backup.status.as_ref().and_then(|status| status.taken.as_ref()) >= replaced_at;
     let spec = &schedule.spec;
     let newest_first = backups.iter().rev();
     newest_first
         .take_while(|backup| backup.spec.cluster == spec.cluster && backup.spec.place == spec.place)
-        .any(is_stored)
+        .any(|backup| is_stored(backup) && is_current(backup))
 }
 
 fn is_stored(backup: &ConclaveBackup) -> bool {

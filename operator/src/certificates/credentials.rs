@@ -2,7 +2,7 @@
 
 use super::{
     authority::{Pair, Subject},
-    identity::{TlsIdentity, text},
+    identity::{CertificateInfo, TlsIdentity, text},
     stored::StoredCas,
 };
 use crate::{
@@ -22,6 +22,11 @@ pub fn credentials(objects: &Objects, now_s: u64) -> Option<Credentials> {
         TlsMode::Auto => issue_for_operator(objects, now_s).or_else(|| from_client_secret(objects))?,
     };
     Some(Credentials { trusted, certificate, key, host: Names::of(&objects.cluster).shared_member_host() })
+}
+
+/// Returns the user that the operator's certificate names.
+pub(crate) fn login_name(objects: &Objects, now_s: u64) -> Option<String> {
+    Some(CertificateInfo::read(&credentials(objects, now_s)?.certificate)?.name)
 }
 
 /// Returns the trusted CAs in PEM format, and the certificate and key that clients share.

@@ -28,6 +28,7 @@ mod stored;
 mod withheld;
 
 pub use credentials::credentials;
+pub(crate) use credentials::login_name;
 pub use hosts::domain;
 pub use next::{CertificateState, Next, next};
 pub use request::progress_of;

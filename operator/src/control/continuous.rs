@@ -17,7 +17,7 @@ use kube::{
 
 use super::{backups::Backups, error::ReconcileError, now_s, ownership::check_name_conflict, schedules::Report};
 use crate::{
-    backup::BackupProgress,
+    backup::{BackupProgress, Pause},
     manifest::{self, APPLIED, BACKUP_STATUS_PORT, SCHEDULE, is_terminal},
     report::{Readiness, is_ready, problem, termination_messages},
     resource::{ConclaveBackupSchedule, ConclaveCluster, Continuous, seconds},
@@ -25,7 +25,7 @@ use crate::{
 
 /// Time until the next reconciliation while the Pod is starting or failing.
 const STARTING_POLL_S: u64 = 3;
-/// The same while the Pod works or the cluster is hibernated.
+/// The same while the Pod works or backups are paused.
 const RUNNING_POLL_S: u64 = 15;
 /// After this time, a Pod whose status port does not respond is assumed to be firewalled.
 const STATUS_GRACE_S: u64 = 30;
@@ -53,7 +53,7 @@ pub(super) async fn reconcile(
 
     if let Some(intervals) = intervals
         && let Some(cluster) = &cluster
-        && !cluster.spec.hibernate
+        && Pause::of(cluster, /* is_harmless */ false).is_none()
         && is_usable(pod, &manifest::continuous(cluster, schedule, intervals))
     {
         if is_ready(pod) {
@@ -84,8 +84,8 @@ async fn create_pod(
     intervals: Continuous,
 ) -> Result<Report, ReconcileError> {
     let Some(cluster) = cluster else { return Ok(report_pending("the cluster does not exist")) };
-    if cluster.spec.hibernate {
-        return Ok(Report::new(Readiness::Suspended, "Suspended", "the cluster is hibernated", RUNNING_POLL_S));
+    if let Some(pause) = Pause::of(cluster, /* is_harmless */ false) {
+        return Ok(Report::paused(pause, RUNNING_POLL_S));
     }
     if !is_available(cluster) {
         return Ok(report_pending("waiting for the cluster to become available"));

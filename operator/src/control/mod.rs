@@ -31,6 +31,7 @@ mod ownership;
 mod pass;
 mod passwords;
 mod platform;
+mod restores;
 mod retention;
 mod schedules;
 mod status;

@@ -188,6 +188,7 @@ impl Operator {
         observation.observed.nodes = self.caches.eligible_nodes(cluster);
         // Marks the Pods that keep terminating, so that the planner waits before it recreates them.
         memory.backoff.apply(&mut observation.observed);
+        observation.add_lock_ttl().await;
         // Time during which the operator may not recreate Pods does not count against a member or the quorum.
         if cluster.spec.paused || cluster.spec.hibernate || observation.observed.status.stage == Stage::New {
             memory.unreachable = UnreachableSince::default();
@@ -216,6 +217,11 @@ impl Operator {
         self.metrics.record_step(step_name(&planned.step));
         tracing::info!(namespace, cluster = name, step = ?planned.step, why = planned.reason, "took a step");
         self.publish_event(&cluster.metadata, EventType::Normal, step_name(&planned.step), &planned.reason).await;
+        if let Step::WriteStatus(status) = &planned.step
+            && let Some(backup) = observation.completed_restore(&status.stage)
+        {
+            self.publish_event(&cluster.metadata, EventType::Normal, "Restored", &format!("restored {backup}")).await;
+        }
         Ok(())
     }
 
@@ -256,10 +262,11 @@ impl Operator {
 fn step_name(step: &Step) -> &'static str {
     match step {
         Step::WriteStatus(_) => "Decided",
-        Step::CreateDisk { .. } => "DiskCreated",
+        Step::CreateDisk { .. } | Step::CreateKeptDisk { .. } => "DiskCreated",
         Step::MarkDisk { .. } => "DiskMarked",
         Step::GrowDisk { .. } => "DiskGrown",
         Step::KeepDisk { .. } => "DiskKept",
+        Step::ActivateDisk { .. } => "DiskActivated",
         Step::DeleteDisk { .. } => "DiskDeleted",
         Step::CreatePod { .. } => "PodCreated",
         Step::DeletePod { .. } => "PodDeleted",

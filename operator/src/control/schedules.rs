@@ -22,7 +22,7 @@ use super::{
     ownership::check_name_conflict,
 };
 use crate::{
-    backup::{Times, failed_prune, failure, has_stored, is_superseded, last_success, surplus},
+    backup::{Pause, Times, failed_prune, failure, has_stored, is_superseded, last_success, surplus},
     manifest::{SCHEDULE, backup_for_schedule},
     metrics::ScheduleHealth,
     report::{self, ConditionState, Readiness, condition},
@@ -34,8 +34,8 @@ use crate::{
 
 /// How soon a schedule is checked again if it has a problem or waits for its cluster.
 const RETRY_S: u64 = 10;
-/// Limits each sleep, because the wall clock can be adjusted.
-const MAX_SLEEP_S: u64 = 600;
+/// Limits each sleep, because the wall clock can be adjusted, and no watch reports that the cluster was restored.
+const MAX_SLEEP_S: u64 = 60;
 
 /// The state of a schedule.
 pub(super) struct Report {
@@ -54,6 +54,16 @@ pub(super) struct Report {
 impl Report {
     pub(super) fn new(state: Readiness, reason: &'static str, message: impl Into<String>, requeue_s: u64) -> Self {
         Self { state, reason, message: message.into(), requeue_s, restorable: None, current_at: None }
+    }
+
+    pub(super) fn paused(pause: Pause, requeue_s: u64) -> Self {
+        match pause {
+            Pause::Hibernated | Pause::Restoring => {
+                Self::new(Readiness::Suspended, "Suspended", pause.message(), requeue_s)
+            }
+            // No one has asked for this pause, so it raises the alert for failing backups.
+            Pause::RestoreMissed => Self::new(Readiness::BackupsFail, "RestoreSkipped", pause.message(), requeue_s),
+        }
     }
 
     /// Adds a problem to the message that does not keep backups from being stored.
@@ -156,7 +166,7 @@ async fn advance(
     let is_due_now = superseded.is_some() || needs_first_backup(schedule, cluster.as_ref(), &created);
     let due_s = if is_due_now { Some(now_s - now_s % 60) } else { scheduled_s };
 
-    let mut problem = problem_of(schedule, &created);
+    let mut problem = problem_of(schedule, cluster.as_ref(), &created);
     if let Some(due_s) = due_s {
         let backup_exists = create_backup_and_prune(&backups.client, schedule, &created, due_s).await?;
         if backup_exists {
@@ -169,7 +179,7 @@ async fn advance(
     Ok(describe(cluster.as_ref(), problem, &times, now_s).with_warning(failed_prune(&created)))
 }
 
-/// Returns whether the schedule has stored nothing at its location, and a backup could start now.
+/// Returns whether the schedule has stored nothing of this cluster at its location, and a backup could start now.
 fn needs_first_backup(
     schedule: &ConclaveBackupSchedule,
     cluster: Option<&ConclaveCluster>,
@@ -177,28 +187,30 @@ fn needs_first_backup(
 ) -> bool {
     let mut conditions = cluster.into_iter().flat_map(|cluster| &cluster.status).flat_map(|status| &status.conditions);
     let is_available = conditions.any(|condition| condition.type_ == "Available" && condition.status == "True");
-    is_available && !has_stored(schedule, created) && created.iter().all(is_finished)
+    is_available && !has_stored(schedule, cluster, created) && created.iter().all(is_finished)
 }
 
-fn problem_of(schedule: &ConclaveBackupSchedule, created: &[ConclaveBackup]) -> Option<Problem> {
+fn problem_of(
+    schedule: &ConclaveBackupSchedule,
+    cluster: Option<&ConclaveCluster>,
+    created: &[ConclaveBackup],
+) -> Option<Problem> {
     if let Some(message) = failure(created) {
         return Some(Problem { reason: "BackupFailing", message });
     }
     let message = "the first backup at this location is not stored yet".to_owned();
-    (!has_stored(schedule, created)).then_some(Problem { reason: "Pending", message })
+    (!has_stored(schedule, cluster, created)).then_some(Problem { reason: "Pending", message })
 }
 
 fn is_finished(backup: &ConclaveBackup) -> bool {
     backup.status.as_ref().is_some_and(|status| status.phase.is_finished())
 }
 
-/// Reports a valid schedule. A missing or hibernated cluster takes precedence over `problem`.
+/// Reports a valid schedule. A missing cluster or a pause takes precedence over `problem`.
 fn describe(cluster: Option<&ConclaveCluster>, problem: Option<Problem>, times: &Times, now_s: u64) -> Report {
-    match (cluster, problem) {
+    match (cluster.map(|cluster| Pause::of(cluster, /* is_harmless */ false)), problem) {
         (None, _) => Report::new(Readiness::Reconciling, "Pending", "the cluster does not exist", RETRY_S),
-        (Some(cluster), _) if cluster.spec.hibernate => {
-            Report::new(Readiness::Suspended, "Suspended", "the cluster is hibernated", RETRY_S)
-        }
+        (Some(Some(pause)), _) => Report::paused(pause, RETRY_S),
         (_, Some(Problem { reason, message })) => Report::new(Readiness::BackupsFail, reason, message, RETRY_S),
         (_, None) => {
             let next_s = times.after(now_s).unwrap_or(u64::MAX);
@@ -278,7 +290,14 @@ mod tests {
             (vec![backup("new", BackupPhase::Succeeded)], false, true),
         ] {
             assert_eq!(needs_first_backup(&schedule, Some(&cluster), &created), is_due, "{created:?}");
-            assert_eq!(problem_of(&schedule, &created).is_none(), is_scheduled, "{created:?}");
+            assert_eq!(problem_of(&schedule, Some(&cluster), &created).is_none(), is_scheduled, "{created:?}");
+        }
+
+        cluster.status.get_or_insert_default().replaced_at = time(100);
+        for (taken_s, is_due) in [(99, true), (100, false)] {
+            let mut stored = backup("new", BackupPhase::Succeeded);
+            stored.status.get_or_insert_default().taken = time(taken_s);
+            assert_eq!(needs_first_backup(&schedule, Some(&cluster), &[stored]), is_due, "taken at {taken_s}");
         }
     }
 

@@ -54,6 +54,9 @@ impl Operator {
         if responses.leader_view.as_ref().is_some_and(|leader_view| leader_view.no_space) {
             problems.push(Problem::no_space());
         }
+        if new.restore_missed == Some(true) {
+            problems.push(Problem::restore_skipped());
+        }
         problems.extend(outcome.step_error.as_ref().map(|error| error.problem("StepRefused")));
         problems.extend(outcome.failures.iter().map(|error| error.problem("ReconcileFailed")));
         if let Some(result) = &outcome.certificates {
@@ -65,6 +68,9 @@ impl Operator {
             new.pending_passwords = changes.to_status();
         }
         if let Some(applied_access) = &memory.applied_access {
+            if applied_access.keeps_undeclared_users() {
+                new.auth_enabled_by_operator = Some(true);
+            }
             problems.extend(report::record_auth(&mut new, cluster, applied_access.auth_enabled));
             new.conditions.extend(report::undeclared_users(cluster, &applied_access.undeclared_users, &now));
         }

@@ -24,7 +24,7 @@ use crate::{
     certificates::credentials,
     manifest::{self, CLUSTER, INSTANCE, Names, PEER_URL, READ_REPLICA, Start},
     members::{self, Change},
-    observe::{BOOTSTRAP, CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL, SEED},
+    observe::{BOOTSTRAP, CLUSTER_ID, LAST_NODE, LAST_ZONE, MEMBER, RETAINED_LABEL, SEED, restore_task},
     plan::{ClusterId, MemberId, Mode, Operation, OperationKind, PodState, Serial, Stage, Stamp, Status, Step},
     resource::{ConclaveCluster, PodTemplate, Progress, write_id, write_uid},
 };
@@ -41,25 +41,24 @@ impl Observation {
         let pods: Api<Pod> = Api::namespaced(client.clone(), &namespace);
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &namespace);
         let create = PostParams::default();
+        let retained = |value: Option<&str>| json!({ "metadata": { "labels": { RETAINED_LABEL: value } } });
 
         match *step {
             Step::WriteStatus(ref status) => self.write_status(&clusters, status).await?,
             Step::CreateDisk { serial, bytes, read_replica, seed } => {
-                let mut claim = manifest::disk(cluster, serial, bytes);
-                claim.labels_mut().extend(read_replica.then(|| (READ_REPLICA.to_owned(), "true".to_owned())));
-                claim.labels_mut().extend(seed.then(|| (SEED.to_owned(), "true".to_owned())));
-                let source = manifest::bootstrap_hash(cluster).filter(|_| seed);
-                claim.annotations_mut().extend(source.map(|hash| (BOOTSTRAP.to_owned(), hash)));
-                let created = claims.create(&create, &claim).await;
-                check_name_conflict(client, &claim, CLUSTER, created).await?;
+                let label = read_replica.then_some(READ_REPLICA).or(seed.then_some(SEED));
+                self.create_disk(client, &claims, serial, bytes, label).await?;
+            }
+            Step::CreateKeptDisk { serial, bytes } => {
+                self.create_disk(client, &claims, serial, bytes, Some(RETAINED_LABEL)).await?;
             }
             Step::MarkDisk { serial, cluster, member } => {
                 self.patch_disk(&claims, serial, self.disk_marks(serial, cluster, member)).await?;
             }
             Step::KeepDisk { serial } => {
-                self.patch_disk(&claims, serial, json!({ "metadata": { "labels": { RETAINED_LABEL: "true" } } }))
-                    .await?
+                self.patch_disk(&claims, serial, retained(Some("true"))).await?;
             }
+            Step::ActivateDisk { serial } => self.patch_disk(&claims, serial, retained(None)).await?,
             Step::GrowDisk { serial, bytes } => {
                 let size = json!({ "spec": { "resources": { "requests": { "storage": bytes.to_string() } } } });
                 self.patch_disk(&claims, serial, size).await?;
@@ -114,8 +113,7 @@ impl Observation {
 
         let stored = cluster.status.get_or_insert_default();
         stored.progress = Some(Progress::of(status));
-        let adopts_disks = self.observed.status.stage == Stage::New && matches!(status.stage, Stage::Running { .. });
-        stored.restore_skipped |= is_from_backup && adopts_disks;
+        self.record_origin(stored, &status.stage);
         if status.working.is_none() {
             stored.working_template = None;
         } else if status.working != self.observed.status.working {
@@ -178,6 +176,25 @@ impl Observation {
         }
     }
 
+    /// Creates a claim, with `label` set to true.
+    async fn create_disk(
+        &self,
+        client: &Client,
+        claims: &Api<PersistentVolumeClaim>,
+        serial: Serial,
+        bytes: u64,
+        label: Option<&str>,
+    ) -> Result<(), ReconcileError> {
+        let cluster = &self.objects.cluster;
+        let mut claim = manifest::disk(cluster, serial, bytes);
+        claim.labels_mut().extend(label.map(|label| (label.to_owned(), "true".to_owned())));
+        let source = if label == Some(SEED) { manifest::bootstrap_hash(cluster) } else { self.bootstrap_of_disks() };
+        claim.annotations_mut().extend(source.map(|hash| (BOOTSTRAP.to_owned(), hash)));
+
+        let created = claims.create(&PostParams::default(), &claim).await;
+        check_name_conflict(client, &claim, CLUSTER, created).await.map(drop)
+    }
+
     /// Builds the patch that records a member's identity and location on its claim.
     fn disk_marks(&self, serial: Serial, cluster_id: ClusterId, member: MemberId) -> Value {
         let cluster = &self.objects.cluster;
@@ -212,9 +229,7 @@ impl Observation {
         let working = if gets_desired_revision { None } else { self.objects.cluster.with_working_template() };
         let cluster = working.as_ref().unwrap_or(&self.objects.cluster);
 
-        let is_replica = self.observed.disks.get(&serial).is_some_and(|disk| disk.read_replica);
-        let build = if is_replica { manifest::read_replica_pod } else { manifest::pod };
-        let mut pod = build(cluster, serial, &self.start_parameters(serial, mode)?);
+        let mut pod = self.build_pod(cluster, serial, mode)?;
         if let Some(exclusions) = self.observed.exclusions_for(serial) {
             manifest::exclude(&mut pod, &exclusions);
         }
@@ -237,9 +252,14 @@ impl Observation {
         Ok(())
     }
 
-    /// Returns the start parameters for `mode`.
-    fn start_parameters(&self, serial: Serial, mode: Mode) -> Result<Start, ReconcileError> {
-        Ok(match mode {
+    /// Builds a Pod in `mode`, with the settings of `cluster`.
+    fn build_pod(&self, cluster: &ConclaveCluster, serial: Serial, mode: Mode) -> Result<Pod, ReconcileError> {
+        let start = match mode {
+            Mode::Restore => {
+                let Stage::Restoring(restoring) = self.observed.status.stage else { return Err(ReconcileError::Stale) };
+                let task = restore_task(&self.objects, restoring.request).ok_or(ReconcileError::Stale)?;
+                return Ok(manifest::restore_pod(cluster, serial, /* token */ rand::random(), task));
+            }
             Mode::Bootstrap => Start::Bootstrap { token: rand::random() },
             Mode::Recover => match self.observed.status.stage {
                 Stage::Recovering { lost, .. } => Start::Recover { lost },
@@ -264,7 +284,11 @@ impl Observation {
                 }
                 Start::Join { through }
             }
-        })
+        };
+
+        let is_replica = self.observed.disks.get(&serial).is_some_and(|disk| disk.read_replica);
+        let build = if is_replica { manifest::read_replica_pod } else { manifest::pod };
+        Ok(build(cluster, serial, &start))
     }
 }
 

@@ -33,7 +33,7 @@ use crate::{
     manifest::{Names, issuer_urls, pods_rely_on_auth},
     members::{Credentials, LeaderView, change_access, permissions},
     observe::Objects,
-    plan::{ClusterId, Stage},
+    plan::ClusterId,
     report,
     resource::{Auth, ConclaveCluster, ConclaveUser, declared_users},
 };
@@ -56,6 +56,13 @@ pub(super) struct AppliedAccess {
     /// Why a ServiceAccount is not bound, by user.
     binding_conflicts: BTreeMap<String, String>,
     recheck_at_s: u64,
+}
+
+impl AppliedAccess {
+    /// Returns whether users were spared because authentication is on only due to an earlier spec.
+    pub(super) fn keeps_undeclared_users(&self) -> bool {
+        self.desired.keeps_undeclared_users
+    }
 }
 
 impl ClusterMemory {
@@ -84,9 +91,9 @@ impl Operator {
         let recorded = objects.cluster.status.as_ref().map(|status| status.pending_passwords.as_slice());
         let password_changes =
             memory.password_changes.get_or_insert_with(|| PasswordChanges::from_status(recorded.unwrap_or_default()));
-        let is_running = matches!(observed.status.stage, Stage::Running { .. });
+        let is_running = observed.status.stage.serves_clients();
         if !is_running {
-            // The resource was recreated or the cluster recovered, so the last check may describe other data.
+            // The resource was recreated or the cluster replaced, so the last check may describe other data.
             *applied = None;
         }
 
@@ -153,7 +160,7 @@ impl Operator {
         // Without authentication, some Pods would serve every client or none. It stays on until they are replaced.
         let auth =
             if pods_rely_on_auth(cluster, &observation.objects.pods) { Auth::Enabled } else { cluster.spec.auth };
-        let desired = DesiredAccess {
+        let mut desired = DesiredAccess {
             keeps_undeclared_users: cluster.has_undeclared_auth(),
             issuers: issuer_urls(observation.objects.secret(&Names::of(cluster).issuer_secret())),
             ..DesiredAccess::declared(auth, &observation.objects.users)
@@ -180,6 +187,7 @@ impl Operator {
         let last = applied.take();
         let tls = credentials(&observation.objects, now_s);
         let current = permissions(&leader_view.url, tls.as_ref()).await?;
+        desired.keeps_undeclared_users |= is_first_check(cluster) && desired.lacks_declarations_of(&current);
         self.apply_changes(cluster, &leader_view.url, tls.as_ref(), changes(&desired, &current)).await?;
 
         let auth_enabled = desired.auth_enabled.unwrap_or(current.auth_enabled);
@@ -223,6 +231,14 @@ impl Operator {
         tracing::info!(namespace = cluster.namespace(), cluster = cluster.name_any(), count, "changed users and roles");
         Ok(())
     }
+}
+
+/// Returns whether the status lacks a record of authentication, as when a new resource has adopted existing disks.
+fn is_first_check(cluster: &ConclaveCluster) -> bool {
+    cluster
+        .status
+        .as_ref()
+        .is_none_or(|status| status.auth_enabled.is_none() && status.auth_enabled_by_operator.is_none())
 }
 
 /// Without authentication, the user exists, but nothing checks its permissions.

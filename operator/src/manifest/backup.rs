@@ -1,4 +1,4 @@
-//! Builds the Pods that back up a cluster with conclavectl, and the container that restores into a new cluster.
+//! Builds the Pods that back up a cluster with conclavectl, and those that restore a backup onto a member's disk.
 //!
 //! `inherit` gives a backup Pod the members' labels, annotations, node affinity and resource limits, unless the
 //! backup's own `spec.pod` overrides them.
@@ -17,8 +17,8 @@ use serde_json::json;
 
 use super::{
     APPLIED, BACKUP_STATUS_PORT, CLIENT_PORT, hash, inherit,
-    labels::{Names, owned_by},
-    pod::{DATA_DIR, common_spec, data_mount, image},
+    labels::{CLUSTER, Names, SERIAL, owned_by},
+    pod::{DATA_DIR, common_spec, data_mount, data_volume, image},
     pod_resources,
     secret::{CERTIFICATE, KEY, TRUSTED, tls_volume},
     security::restricted,
@@ -26,8 +26,8 @@ use super::{
 use crate::{
     plan::Serial,
     resource::{
-        Auth, BackupSpec, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster, Continuous, Keep, Place, Restore,
-        TlsMode,
+        Auth, BackupPod, BackupSpec, ConclaveBackup, ConclaveBackupSchedule, ConclaveCluster, Continuous, Keep, Place,
+        Restore, RestoreTask, TlsMode,
     },
 };
 
@@ -41,6 +41,8 @@ pub const SCHEDULE: &str = "conclave.dev/schedule";
 pub(crate) const STORE: &str = "store";
 pub(crate) const PRUNE: &str = "prune";
 pub(crate) const RESTORE: &str = "restore";
+/// The first version whose `backup restore` has the flag `--report`.
+pub(crate) const REPORTS_RESTORES_SINCE: &str = "0.8.0";
 /// Kubernetes reads a container's termination message from this file.
 const TERMINATION_LOG: &str = "/dev/termination-log";
 const CREDENTIALS_DIR: &str = "/run/credentials";
@@ -287,6 +289,43 @@ pub(super) fn add_restore_container(
     token: u64,
     source: &Restore,
 ) {
+    let (restore, volumes) = restore_container(cluster, seed, token, source);
+    pod.init_containers.get_or_insert_default().push(restore);
+    pod.volumes.get_or_insert_default().extend(volumes);
+}
+
+/// Builds the Pod of a restore operation, which fills the disk of `seed` and exits. `token` is the new cluster's initial
+/// cluster token.
+///
+/// It runs beside the old members. So like a backup Pod, it lacks the labels and rules that keep members apart.
+#[must_use]
+pub fn restore_pod(cluster: &ConclaveCluster, seed: Serial, token: u64, task: &RestoreTask) -> Pod {
+    let names = Names::of(cluster);
+    let (mut restore, mut volumes) = restore_container(cluster, seed, token, &task.source);
+    let arguments = restore.args.get_or_insert_default();
+    arguments.extend((task.or_earlier && task.source.to_time.is_some()).then(|| "--or-earlier".to_owned()));
+    arguments.extend(task.bump_revision.map(|amount| format!("--bump-revision={amount}")));
+    volumes.push(data_volume(names, seed));
+
+    let spec = PodSpec {
+        // The operator finds the start mode and the state of a member's Pod by this name.
+        containers: vec![Container { name: "conclave".to_owned(), ..restore }],
+        volumes: Some(volumes),
+        restart_policy: Some("Never".to_owned()),
+        ..common_spec(cluster)
+    };
+    let metadata =
+        owned_meta(cluster, names.member(seed), [(CLUSTER, cluster.name_any()), (SERIAL, seed.0.to_string())]);
+    inherit::pod(cluster, &BackupPod::default(), metadata, spec)
+}
+
+/// Returns the container that restores `source` onto the disk of `seed`, and the volumes of the backup location.
+fn restore_container(
+    cluster: &ConclaveCluster,
+    seed: Serial,
+    token: u64,
+    source: &Restore,
+) -> (Container, Vec<Volume>) {
     let names = Names::of(cluster);
     let name = names.member(seed);
     let url = names.peer_url(seed);
@@ -308,11 +347,13 @@ pub(super) fn add_restore_container(
     flags.extend(source.to_index.map(|index| format!("--to-index={index}")));
     flags.extend(source.to_end.then(|| "--to-end".to_owned()));
     flags.extend(source.allow_incomplete.then(|| "--allow-incomplete".to_owned()));
+    if !cluster.may_run_version_before(REPORTS_RESTORES_SINCE) {
+        flags.push(format!("--report={TERMINATION_LOG}"));
+    }
 
     let command =
         ["backup", "restore"].into_iter().chain(source.backup.as_deref()).chain(flags.iter().map(String::as_str));
     let command: Vec<_> = command.collect();
     let restore = conclavectl(cluster, RESTORE, &command, &[&data, &from], Some(pod_resources::resources(cluster)));
-    pod.init_containers.get_or_insert_default().push(restore);
-    pod.volumes.get_or_insert_default().extend(from.volumes);
+    (restore, from.volumes)
 }

@@ -23,8 +23,8 @@ mod service;
 mod storage;
 
 pub use auth_guard::{has_needless_auth_guard, pods_rely_on_auth};
-pub use backup::{BACKUP, SCHEDULE, attempt_of, backup, backup_for_schedule, bootstrap_hash, continuous};
-pub(crate) use backup::{MAX_DURATION_S, PRUNE, RESTORE, STORE};
+pub use backup::{BACKUP, SCHEDULE, attempt_of, backup, backup_for_schedule, bootstrap_hash, continuous, restore_pod};
+pub(crate) use backup::{MAX_DURATION_S, PRUNE, REPORTS_RESTORES_SINCE, RESTORE, STORE};
 pub use issuers::{Issuer, audience, issuer_secret, issuer_urls, mounts_issuers, setting_for_tokens};
 pub use labels::{CLUSTER, Names, READ_REPLICA, cluster_of, serial_of};
 pub(crate) use labels::{INSTANCE, owned_by};

@@ -95,9 +95,10 @@ pub fn mode_of(pod: &Pod) -> Option<Mode> {
     let arguments = container.args.as_deref().unwrap_or_default();
     let value = |flag: &str| arguments.iter().find_map(|argument| argument.strip_prefix(flag)?.strip_prefix('='));
 
-    // Only a recovery replaces the image's entry point.
+    // Only a recovery and a restore replace the image's entry point.
     if container.command.is_some() {
-        return Some(Mode::Recover);
+        let restores = arguments.first().is_some_and(|command| command == "backup");
+        return Some(if restores { Mode::Restore } else { Mode::Recover });
     }
     if value("--initial-cluster-state").is_some() {
         return Some(Mode::Bootstrap);
@@ -400,10 +401,13 @@ fn conclavectl_environment() -> Vec<EnvVar> {
     ]
 }
 
-fn volumes(names: Names<'_>, serial: Serial) -> Vec<Volume> {
+pub(super) fn data_volume(names: Names<'_>, serial: Serial) -> Volume {
     let claim = PersistentVolumeClaimVolumeSource { claim_name: names.member(serial), read_only: None };
-    let mut volumes =
-        vec![Volume { name: DATA_VOLUME.to_owned(), persistent_volume_claim: Some(claim), ..Volume::default() }];
+    Volume { name: DATA_VOLUME.to_owned(), persistent_volume_claim: Some(claim), ..Volume::default() }
+}
+
+fn volumes(names: Names<'_>, serial: Serial) -> Vec<Volume> {
+    let mut volumes = vec![data_volume(names, serial)];
     if needs_tmp_volume(&names.0.spec.pod) {
         let empty_dir = Some(EmptyDirVolumeSource::default());
         volumes.push(Volume { name: TMP_VOLUME.to_owned(), empty_dir, ..Volume::default() });

@@ -42,6 +42,7 @@ pub fn desired(cluster: &ConclaveCluster) -> Result<Desired, Unreadable> {
         lost_after_s: spec.repair.silent_seconds.unsigned_abs().into(),
         min_ready_s: spec.update.min_ready_seconds.unsigned_abs().into(),
         recovery: None,
+        restore: None,
         requests: Vec::new(),
     })
 }

@@ -21,7 +21,7 @@ pub const RETAINED_LABEL: &str = "conclave.dev/kept";
 /// Label: the disk is a seed's whose cluster has not been recorded. It may still hold writes, because the seed
 /// serves whoever dials its Pod.
 pub const SEED: &str = "conclave.dev/seed";
-/// Annotation of a seed's disk: the hash of the `bootstrap` for which it was created, if there was one.
+/// Annotation: the hash of the `bootstrap` for which the seed's disk was created, if there was one.
 pub const BOOTSTRAP: &str = "conclave.dev/bootstrap";
 /// Annotations: the node and the zone in which the member last ran.
 pub const LAST_NODE: &str = "conclave.dev/last-node";

@@ -12,6 +12,7 @@ mod nodes;
 mod objects;
 mod operations;
 mod pods;
+mod restores;
 
 pub use backoff::Backoff;
 pub use desired::{ROLL_OUT, desired, status};
@@ -21,6 +22,7 @@ pub use nodes::eligible_nodes;
 pub use objects::Objects;
 pub use operations::{has_outlived_ttl, progress_of};
 pub use pods::{node_of, pods};
+pub(crate) use restores::{RestoreReport, restore_task};
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 

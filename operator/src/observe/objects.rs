@@ -8,7 +8,7 @@ use kube::ResourceExt;
 use super::{
     desired, disks, members,
     operations::{recovery, requests},
-    pods, status,
+    pods, restores, status,
 };
 use crate::{
     manifest::{CLIENT_PORT, Names, cluster_of, is_terminal, serial_of},
@@ -116,6 +116,7 @@ impl Objects {
             nodes: Vec::new(),
         };
         members::doubt_silence(Names::of(&self.cluster), &mut observed);
+        observed.desired.restore = restores::request(self, &observed)?;
         Ok(observed)
     }
 }

@@ -5,12 +5,12 @@
 //! [`Request`], until `progress_of` sees its result.
 //!
 //! A quorum recovery differs: [`recovery`] passes it on while it is still pending, and the planner decides when it
-//! starts. CA rotations are handled in `certificates`.
+//! starts. So it is with a restore (`restores`). CA rotations are handled in `certificates`.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 
-use super::Objects;
+use super::{Objects, restores};
 use crate::{
     manifest::{Names, serial_of},
     plan::{Cluster, Observed, Recovery, Request, RequestStatus, Serial, Stage, request_status},
@@ -65,7 +65,7 @@ pub(super) fn requests(objects: &Objects) -> Vec<Request> {
 fn request(operation: &ConclaveOperation, objects: &Objects, default_revision: i64) -> Option<Request> {
     let names = Names::of(&objects.cluster);
     match &operation.spec.task {
-        Task::RecoverQuorum(_) | Task::RotateAuthority(_) => None,
+        Task::RecoverQuorum(_) | Task::Restore(_) | Task::RotateAuthority(_) => None,
         Task::MoveLeader(requested) => names.member_called(&requested.to).map(Request::Lead),
         Task::Replace(requested) => names.member_called(&requested.member).map(Request::Replace),
         Task::Restart(requested) => {
@@ -82,11 +82,11 @@ fn request(operation: &ConclaveOperation, objects: &Objects, default_revision: i
     }
 }
 
-fn phase(operation: &ConclaveOperation) -> Phase {
+pub(super) fn phase(operation: &ConclaveOperation) -> Phase {
     operation.status.as_ref().map_or(Phase::Pending, |status| status.phase)
 }
 
-fn created_s(meta: &ObjectMeta) -> u64 {
+pub(super) fn created_s(meta: &ObjectMeta) -> u64 {
     meta.creation_timestamp.as_ref().map_or(0, seconds)
 }
 
@@ -116,6 +116,7 @@ pub fn progress_of(
     let request = request(operation, objects, newest_revision);
     let (phase, message) = match &operation.spec.task {
         Task::RecoverQuorum(requested) => recovery_phase(operation, requested, &objects.cluster, observed)?,
+        Task::Restore(task) => return restores::progress_of(operation, task, objects, observed),
         _ => request_phase(operation, request.as_ref(), &objects.cluster, observed),
     };
 

@@ -62,7 +62,9 @@ fn convert(cluster: &ConclaveCluster, pod: &KubePod, nodes: &BTreeMap<String, No
         taints.iter().any(|taint| taint.key == OUT_OF_SERVICE)
     };
     let (state, since_s) = state_and_since_s(pod);
-    let ready_s = if state == PodState::Running { ready_since_s(pod) } else { None };
+    // A restore Pod has no probe, so its readiness says nothing about the cluster.
+    let ready_s =
+        if state == PodState::Running && mode_of(pod) != Some(Mode::Restore) { ready_since_s(pod) } else { None };
     Ok(Pod {
         stamp: stamp(&pod.metadata)?,
         mode: mode_of(pod).ok_or_else(|| Unreadable::Pod(pod.name_any()))?,
@@ -93,7 +95,7 @@ fn ready_since_s(pod: &KubePod) -> Option<u64> {
 /// Returns the Pod's state, and when it entered that state.
 ///
 /// `Rejected` means that a restart will not help: the disk does not hold the member's data, or a restore or recovery
-/// failed. `Done` is a recovery that succeeded, and `Ended` is any other Pod that has stopped for good.
+/// failed. `Done` is a recovery or restore that succeeded, and `Ended` is any other Pod that has stopped for good.
 fn state_and_since_s(pod: &KubePod) -> (PodState, u64) {
     let meta = &pod.metadata;
     let created_s = meta.creation_timestamp.as_ref().map_or(0, seconds);
@@ -101,10 +103,12 @@ fn state_and_since_s(pod: &KubePod) -> (PodState, u64) {
         return (PodState::Leaving, seconds(deleted));
     }
 
+    let mode = mode_of(pod);
+    let is_job = matches!(mode, Some(Mode::Recover | Mode::Restore));
     // The phase comes first: the container statuses of a terminal Pod may be missing or out of date.
     if is_terminal(pod) {
         return match server_status(pod).and_then(last_exit) {
-            Some(Exit { code: 0, at_s }) if mode_of(pod) == Some(Mode::Recover) => (PodState::Done, at_s),
+            Some(Exit { code: 0, at_s }) if is_job => (PodState::Done, at_s),
             // `Backoff::apply` sets `backing_off` later.
             end => (PodState::Ended { backing_off: false }, end.map_or(created_s, |exit| exit.at_s)),
         };
@@ -122,9 +126,11 @@ fn state_and_since_s(pod: &KubePod) -> (PodState, u64) {
     // Between restarts, the last exit decides.
     match last_exit(server) {
         // An injected sidecar keeps the Pod's phase at `Running`.
-        Some(Exit { code: 0, at_s }) if mode_of(pod) == Some(Mode::Recover) => (PodState::Done, at_s),
+        Some(Exit { code: 0, at_s }) if is_job => (PodState::Done, at_s),
+        // The kubelet never restarts a restore.
+        Some(Exit { at_s, .. }) if mode == Some(Mode::Restore) => (PodState::Rejected, at_s),
         // The recovery command reads only its disk, and reports no cause. Higher codes come from signals.
-        Some(Exit { code: 1..128, at_s }) if mode_of(pod) == Some(Mode::Recover) => (PodState::Rejected, at_s),
+        Some(Exit { code: 1..128, at_s }) if mode == Some(Mode::Recover) => (PodState::Rejected, at_s),
         Some(Exit { at_s, .. }) if rejected_its_disk(server) => (PodState::Rejected, at_s),
         end => (PodState::Waiting, end.map_or(created_s, |exit| exit.at_s)),
     }

@@ -68,7 +68,7 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
         );
     }
 
-    record_cluster(observed, seed, observed.status.recovered)
+    record_cluster(observed, seed, observed.status.clone())
         .unwrap_or_else(|| Plan::wait(format!("{seed} to bootstrap the cluster")))
 }
 
@@ -76,9 +76,9 @@ pub(super) fn advance(observed: &Observed, seed: Serial) -> Plan {
 /// the cluster is never bootstrapped again. Learners are tolerated, because an earlier request of the operator to add a
 /// learner may have arrived late.
 ///
-/// A quorum recovery also ends here, and passes the UID of its request as `recovered`. Returns `None` while there is no
-/// leader.
-pub(super) fn record_cluster(observed: &Observed, serial: Serial, recovered: Option<u128>) -> Option<Plan> {
+/// A quorum recovery and a restore also end here, and pass a `status` with their result. Returns `None` while there is
+/// no leader.
+pub(super) fn record_cluster(observed: &Observed, serial: Serial, status: Status) -> Option<Plan> {
     let member_list = observed.member_list()?;
     let is_sole_voter = member_list.voters().all(|(_, voter)| voter.serial == Some(serial));
     let Some((id, _)) = member_list.find(serial).filter(|_| is_sole_voter) else {
@@ -96,6 +96,6 @@ pub(super) fn record_cluster(observed: &Observed, serial: Serial, recovered: Opt
         return Some(plan);
     }
     let stage = Stage::Running { cluster: member_list.cluster, operation: None };
-    let status = Status { stage, recovered, ..observed.status.clone() };
+    let status = Status { stage, ..status };
     Some(Plan::act(Step::WriteStatus(status), format!("cluster {:x} is bootstrapped", member_list.cluster.0)))
 }

@@ -60,7 +60,7 @@ pub(super) fn ensure_pod(observed: &Observed, serial: Serial) -> Option<Plan> {
             observed.delete_pod(serial, format!("the Pod of {serial} is not running and is due for a restart"))
         }
         PodState::Done => {
-            observed.delete_pod(serial, format!("the Pod of {serial} is left over from an abandoned recovery"))
+            observed.delete_pod(serial, format!("the Pod of {serial} is left over from a recovery or restore"))
         }
         // A waiting or rejected Pod may need another revision, such as a corrected image. Other Pods are left alone.
         _ => rollout::replace_stopped(observed, serial),

@@ -49,6 +49,7 @@
 //! - *One [`Operation`] runs at a time, and is recorded before it starts.* If it is abandoned, the planner waits for
 //!   [`Desired::lost_after_s`], because a call from a crashed operator may still arrive.
 //! - *Every deletion specifies the UID and resource version* ([`Guard`]), so a delayed call cannot hit a newer object.
+//! - *Two clusters never serve together.* A recovery or restore starts its first server only when all old Pods are gone.
 //! - *The target size comes from the spec*, never from observation.
 //!
 //! # Cluster lifecycle
@@ -62,10 +63,11 @@
 //!    update: it replaces broken Pods, and records the new working revision.
 //! 4. A lost quorum is recovered only when a user names the survivor (`recovery`), and never while the cluster is merely
 //!    [`Cluster::Unverified`] or [`Cluster::Unreachable`].
-//! 5. Users request compactions, leadership transfers, restarts and replacements (`requests`). The last two are carried
+//! 5. A backup replaces the data on request (`restore`).
+//! 6. Users request compactions, leadership transfers, restarts and replacements (`requests`). The last two are carried
 //!    out as operations, so they wait for the current operation to end.
-//! 6. The cluster hibernates or is deleted (`shutdown`). Disks are deleted only on request.
-//! 7. A new resource that finds the disks of one earlier cluster resumes that cluster, or continues its
+//! 7. The cluster hibernates or is deleted (`shutdown`). Disks are deleted only on request.
+//! 8. A new resource that finds the disks of one earlier cluster resumes that cluster, or continues its
 //!    bootstrap (`adoption`).
 //!
 //! In addition, `read_replicas` maintains members that never vote, `budget` computes the disruption budget, and `trust`
@@ -91,6 +93,7 @@ mod recovery;
 mod repair;
 mod requests;
 mod restart;
+mod restore;
 mod rollout;
 mod running;
 mod scaling;
@@ -99,11 +102,12 @@ mod shutdown;
 pub use budget::min_available;
 pub use observed::{
     Cluster, ClusterId, Desired, Disk, DiskState, Lifecycle, ListedMember, Location, MemberId, MemberList, Mode, Moved,
-    Node, Observed, Operation, OperationKind, Pod, PodState, QuorumRisk, Recovery, Request, Retention, Revision,
-    Rollout, Serial, Stage, Stamp, Status,
+    Node, Observed, Operation, OperationKind, Pod, PodState, QuorumRisk, Recovery, Request, RestorePhase,
+    RestoreRequest, RestoreResult, Restoring, Retention, Revision, Rollout, Serial, Stage, Stamp, Status,
 };
 pub use placement::Exclusions;
 pub use requests::{RequestStatus, request_status};
+pub use restore::needs_lock_ttl;
 pub use step::{Blocked, Guard, Plan, PlannedStep, Reason, Step};
 pub use trust::{CaFingerprint, CertificateSet, Rotation, Trust, rotate};
 
@@ -127,8 +131,10 @@ pub fn plan(observed: &Observed) -> Plan {
         (Lifecycle::Running, Stage::Recovering { recovery, lost, recreated }) => {
             recovery::advance(observed, *recovery, *lost, *recreated)
         }
+        (Lifecycle::Running, Stage::Restoring(restoring)) => restore::advance(observed, *restoring),
         (Lifecycle::Running, Stage::Running { cluster, operation }) => {
-            running::advance(observed, *cluster, operation.as_ref())
+            restore::begin(observed, *cluster, /* interrupts */ operation.is_some())
+                .unwrap_or_else(|| running::advance(observed, *cluster, operation.as_ref()))
         }
     };
     // Never act on a stale spec or status.

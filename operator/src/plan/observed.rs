@@ -101,6 +101,7 @@ pub struct Desired {
     /// How long the other members must have been ready before the next restart.
     pub min_ready_s: u64,
     pub recovery: Option<Recovery>,
+    pub restore: Option<RestoreRequest>,
     /// The running requests, oldest first.
     pub requests: Vec<Request>,
 }
@@ -159,7 +160,64 @@ pub struct Recovery {
     pub survivor: Serial,
 }
 
-/// A one-off operation other than recovery. Its result is observable, so its progress is not recorded.
+/// A request to replace the cluster's data with a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RestoreRequest {
+    /// The request's UID, which ensures that it runs only once.
+    pub request: u128,
+    pub replaces: ClusterId,
+    /// The least time between the last old member and the first new one, if the user gave one.
+    pub min_wait_s: Option<u64>,
+    /// The longest TTL of a lock's holder, if the leader was asked and has answered.
+    pub lock_ttl_s: Option<u64>,
+    pub is_approved: bool,
+    /// Why the restore has failed, or its data must not serve.
+    pub objection: Option<String>,
+}
+
+/// A restore in progress, which replaces the cluster `old` with one that starts from the member `seed`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Restoring {
+    pub request: u128,
+    pub old: ClusterId,
+    pub seed: Serial,
+    pub phase: RestorePhase,
+    /// When the phase began.
+    pub since_s: u64,
+    /// The time between the last old member and the first new one. It is known from [`RestorePhase::Prepared`] on.
+    pub wait_s: u64,
+    /// The restore has interrupted other work, whose calls may still be in flight.
+    pub interrupted: bool,
+}
+
+/// The phase of a restore. The status stores these names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+pub enum RestorePhase {
+    Preparing,
+    Prepared,
+    Stopping,
+    Waiting,
+    Starting,
+    Cancelling,
+}
+
+impl RestorePhase {
+    /// Returns whether the restore can still be cancelled, and therefore needs its request.
+    #[must_use]
+    pub const fn can_be_cancelled(self) -> bool {
+        matches!(self, Self::Preparing | Self::Prepared)
+    }
+}
+
+/// How a restore has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RestoreResult {
+    pub request: u128,
+    /// `None` if it has succeeded.
+    pub failure: Option<String>,
+}
+
+/// A one-off operation other than a recovery or restore. Its result is observable, so its progress is not recorded.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Request {
     Lead(Serial),
@@ -184,6 +242,7 @@ pub struct Status {
     pub failed_join_s: Option<u64>,
     /// The UID of the last completed recovery.
     pub recovered: Option<u128>,
+    pub last_restore: Option<RestoreResult>,
     /// The last revision on which all voters were ready.
     pub working: Option<Revision>,
     pub moved: Option<Moved>,
@@ -202,6 +261,7 @@ impl Status {
             suspected_s: None,
             failed_join_s: None,
             recovered: None,
+            last_restore: None,
             working: None,
             moved: None,
             lost_voter: None,
@@ -218,8 +278,22 @@ pub enum Stage {
     /// The survivor's data directory is being converted from cluster `lost` into a new cluster. `recreated` is set once
     /// that is done.
     Recovering { recovery: Recovery, lost: ClusterId, recreated: bool },
+    /// A backup is replacing the cluster's data.
+    Restoring(Restoring),
     /// The cluster exists and is never bootstrapped again, even if its data is lost.
     Running { cluster: ClusterId, operation: Option<Operation> },
+}
+
+impl Stage {
+    /// Returns whether the recorded cluster is meant to serve clients.
+    #[must_use]
+    pub fn serves_clients(&self) -> bool {
+        match self {
+            Self::Running { .. } => true,
+            Self::Restoring(Restoring { phase, .. }) => phase.can_be_cancelled() || *phase == RestorePhase::Cancelling,
+            Self::New | Self::Bootstrapping { .. } | Self::Recovering { .. } => false,
+        }
+    }
 }
 
 /// The member operation in progress. Only one runs at a time.
@@ -328,6 +402,8 @@ pub enum Mode {
     Resume(Option<MemberId>),
     /// Converts the disk's data into a new cluster, then exits.
     Recover,
+    /// Restores a backup onto an empty disk, then exits.
+    Restore,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -335,7 +411,7 @@ pub enum PodState {
     /// No container is running: the Pod is unscheduled, lacks its image, or is crash-looping.
     Waiting,
     Running,
-    /// A recovery Pod that finished its work.
+    /// A recovery or restore Pod that finished its work.
     Done,
     /// Any other Pod in phase `Failed` or `Succeeded`, for example after an eviction or a node shutdown. The kubelet never
     /// restarts it, and it says nothing about the disk.
@@ -462,6 +538,15 @@ impl Observed {
     /// Returns whether the member's claim was deleted. Its data then lasts only as long as its Pod.
     pub(super) fn is_disk_leaving(&self, serial: Serial) -> bool {
         self.disks.get(&serial).is_some_and(|disk| disk.state == DiskState::Leaving)
+    }
+
+    /// Returns whether the member's server is not running, and waiting is unlikely to help.
+    pub(super) fn is_stuck(&self, serial: Serial) -> bool {
+        self.pods.get(&serial).is_some_and(|pod| match pod.state {
+            PodState::Rejected | PodState::Ended { backing_off: true } => true,
+            PodState::Waiting => pod.failing || self.has_passed(pod.since_s, self.desired.lost_after_s),
+            _ => false,
+        })
     }
 
     pub(super) fn has_passed(&self, since_s: u64, seconds: u64) -> bool {

@@ -17,9 +17,9 @@ use super::{
     bootstrap, maintenance,
     observed::{
         Cluster, ClusterId, DiskState, Mode, Observed, Operation, OperationKind, PodState, Recovery, Retention, Serial,
-        Stage,
+        Stage, Status,
     },
-    rollout,
+    restore, rollout,
     step::{Guard, Plan, Reason, Step},
 };
 
@@ -34,7 +34,7 @@ pub(super) fn begin(observed: &Observed, lost: ClusterId) -> Option<Plan> {
         return Some(Plan::blocked(
             Reason::NoSuchSurvivor,
             format!("the survivor, {survivor}, has no disk with a voter's data"),
-            "choose another survivor (`conclavectl debug hard-state` shows which log is newest), or restore a backup into a new cluster",
+            "choose another survivor (`conclavectl debug hard-state` shows which log is newest), or restore a backup",
         ));
     }
     let stage = Stage::Recovering { recovery, lost, recreated: false };
@@ -53,12 +53,13 @@ fn can_be_survivor(observed: &Observed, serial: Serial) -> bool {
     })
 }
 
-/// Returns whether to cancel the recovery: the old cluster has a leader, the survivor is lost too, or another recovery
-/// was requested. This is possible until the new cluster is recorded.
+/// Returns whether to cancel the recovery: the old cluster has a leader, the survivor is lost too, another recovery was
+/// requested, or this one is stuck and a restore was requested. This is possible until the new cluster is recorded.
 fn should_cancel(observed: &Observed, recovery: Recovery, lost: ClusterId) -> bool {
     let has_leader = observed.member_list().is_some_and(|member_list| member_list.cluster == lost);
     let is_superseded = observed.desired.recovery.is_some_and(|request| request.request != recovery.request);
-    has_leader || is_superseded || !can_be_survivor(observed, recovery.survivor)
+    let yields_to_restore = observed.is_stuck(recovery.survivor) && restore::requested(observed, lost).is_some();
+    has_leader || is_superseded || yields_to_restore || !can_be_survivor(observed, recovery.survivor)
 }
 
 /// Converts the survivor's data in one Pod, then starts the new cluster in another. `recreated` is set between the two.
@@ -70,7 +71,7 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
         let stage = Stage::Running { cluster: lost, operation };
         return observed.enter_stage(
             stage,
-            format!("recovery from {survivor} cancelled: the old cluster has a leader, or another survivor is needed"),
+            format!("recovery from {survivor} cancelled: the old cluster has a leader, or other data is needed"),
         );
     }
 
@@ -110,7 +111,7 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
         (Mode::Recover, PodState::Rejected, false) => Plan::blocked(
             Reason::RecoveryFailed,
             format!("cannot recover the cluster from {survivor}"),
-            "read the log of its Pod; then request the recovery with another survivor, or restore a backup into a new cluster",
+            "read the log of its Pod; then request the recovery with another survivor, or restore a backup",
         ),
         (Mode::Recover, PodState::Waiting | PodState::Running, false) => {
             Plan::wait(format!("the recovery Pod of {survivor} to finish"))
@@ -126,7 +127,7 @@ pub(super) fn advance(observed: &Observed, recovery: Recovery, lost: ClusterId, 
 }
 
 /// Deletes all Pods except the survivor's. Returns `None` once they are gone.
-fn stop_others(observed: &Observed, survivor: Serial) -> Option<Plan> {
+pub(super) fn stop_others(observed: &Observed, survivor: Serial) -> Option<Plan> {
     let others = || observed.pods.keys().copied().filter(|serial| *serial != survivor);
     let reason = |serial: Serial| format!("stopping {serial} so that the old cluster cannot return");
     others().find_map(|serial| observed.delete_pod(serial, reason(serial))).or_else(|| {
@@ -147,11 +148,15 @@ fn finish(observed: &Observed, recovery: Recovery) -> Plan {
         return wait();
     }
 
-    for &serial in observed.disks.keys().filter(|serial| **serial != survivor) {
-        let reason = format!("keeping the disk of {serial} for inspection");
-        if let Some(plan) = observed.release_disk(serial, Retention::Retain, reason) {
-            return plan;
-        }
-    }
-    bootstrap::record_cluster(observed, survivor, Some(recovery.request)).unwrap_or_else(wait)
+    let status = Status { recovered: Some(recovery.request), ..observed.status.clone() };
+    keep_other_disks(observed, survivor)
+        .or_else(|| bootstrap::record_cluster(observed, survivor, status))
+        .unwrap_or_else(wait)
+}
+
+/// Labels all disks except the survivor's as retained. Returns `None` once that is done.
+pub(super) fn keep_other_disks(observed: &Observed, survivor: Serial) -> Option<Plan> {
+    observed.disks.keys().filter(|serial| **serial != survivor).find_map(|&serial| {
+        observed.release_disk(serial, Retention::Retain, format!("keeping the disk of {serial} for inspection"))
+    })
 }

@@ -51,13 +51,15 @@ pub enum Reason {
     Unreachable,
     NoSuchSurvivor,
     RecoveryFailed,
+    /// The old members are stopped, and the restored one cannot start.
+    RestoreFailed,
     RepairDisabled,
     PodsDoNotStart,
     UnknownMember,
 }
 
 impl Reason {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::NoReplicas,
         Self::DisksOfBefore,
         Self::DisksDeleted,
@@ -69,6 +71,7 @@ impl Reason {
         Self::Unreachable,
         Self::NoSuchSurvivor,
         Self::RecoveryFailed,
+        Self::RestoreFailed,
         Self::RepairDisabled,
         Self::PodsDoNotStart,
         Self::UnknownMember,
@@ -85,7 +88,8 @@ impl Reason {
             | Self::Unverified
             | Self::Unreachable
             | Self::NoSuchSurvivor
-            | Self::RecoveryFailed => "Available",
+            | Self::RecoveryFailed
+            | Self::RestoreFailed => "Available",
             Self::NoReplicas | Self::PodsDoNotStart => "Progressing",
             Self::RepairDisabled => "Degraded",
             Self::UnknownMember => "MembersReady",
@@ -107,6 +111,11 @@ pub enum Step {
         /// Labels the disk as a seed's until [`Step::MarkDisk`].
         seed: bool,
     },
+    /// Creates a disk that is labelled as retained, so that no server starts on it.
+    CreateKeptDisk {
+        serial: Serial,
+        bytes: u64,
+    },
     /// Labels the disk with the member that runs on it, and records where its Pod runs.
     MarkDisk {
         serial: Serial,
@@ -119,6 +128,10 @@ pub enum Step {
     },
     /// Labels the disk as retained.
     KeepDisk {
+        serial: Serial,
+    },
+    /// Removes that label.
+    ActivateDisk {
         serial: Serial,
     },
     DeleteDisk {

@@ -4,14 +4,18 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use kube::ResourceExt;
 
 use super::ConditionState;
-use crate::manifest::{is_terminal, last_end};
+use crate::{
+    manifest::{is_terminal, last_end, mode_of},
+    plan::Mode,
+};
 
 /// Waiting reasons that are part of a normal start.
 const TRANSIENT_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
 pub(super) fn ready(pods: &[Pod]) -> ConditionState {
-    let mut faults: Vec<_> =
-        pods.iter().filter_map(|pod| Some(format!("{}: {}", pod.name_any(), problem(pod)?))).collect();
+    // A restore Pod is meant to end, and its operation reports a failure.
+    let members = pods.iter().filter(|pod| mode_of(pod) != Some(Mode::Restore));
+    let mut faults: Vec<_> = members.filter_map(|pod| Some(format!("{}: {}", pod.name_any(), problem(pod)?))).collect();
     faults.sort();
     if faults.is_empty() {
         return ConditionState::new(true, "PodsRun", "no Pod is failing");

@@ -37,6 +37,14 @@ impl Problem {
         Self { reason: NO_SPACE.to_owned(), message: message.to_owned(), needs_user: true }
     }
 
+    #[must_use]
+    pub fn restore_skipped() -> Self {
+        let message = "`bootstrap` (the chart's `restore`) had no effect, because the cluster already has data, and no \
+                       backup starts until it is removed: remove it, and then run `kubectl conclave restore` if the \
+                       data should still be replaced";
+        Self { reason: "RestoreSkipped".to_owned(), message: message.to_owned(), needs_user: true }
+    }
+
     /// Why the planner is blocked, if it is.
     #[must_use]
     pub fn blocked(plan: &Plan, pods: &[Pod]) -> Option<Self> {

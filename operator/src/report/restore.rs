@@ -16,6 +16,9 @@ const UNKNOWN_SOURCE: &str = "unknown";
 pub(super) struct RestoreOutcome {
     pub(super) is_done: bool,
     pub(super) is_skipped: bool,
+    /// Whether a user must decide about a skipped `bootstrap`. It stays `None` for one that an older operator has skipped,
+    /// or that the adopted disks came from.
+    pub(super) is_missed: Option<bool>,
     /// The hash of the `bootstrap` that was restored.
     pub(super) source: Option<String>,
 }
@@ -34,5 +37,13 @@ pub(super) fn outcome(cluster: &ConclaveCluster, observed: &Observed) -> Restore
 
     // A rollback may bring a removed `bootstrap` back, so the API server also accepts another one, which has no effect.
     let is_done = if requested.is_some() { requested == source } else { source.is_some() };
-    RestoreOutcome { is_done, is_skipped: !is_done && (was_skipped || source.is_some()), source }
+    let is_skipped = !is_done && (was_skipped || source.is_some());
+
+    let was_judged = old.is_some_and(|status| status.restore_missed.is_some());
+    let is_missed = if is_skipped && requested.is_some() {
+        (was_judged || !was_skipped).then_some(true)
+    } else {
+        (was_judged || was_skipped).then_some(false)
+    };
+    RestoreOutcome { is_done, is_skipped, is_missed, source }
 }

@@ -20,7 +20,7 @@ pub fn record_auth(status: &mut ClusterStatus, cluster: &ConclaveCluster, is_ena
 
     let message = "authentication is still on although `auth` is no longer Enabled, and deleted users keep their \
                    access: set `auth` to Disabled to admit every client, or to Enabled to admit only declared users";
-    (is_enabled && cluster.has_undeclared_auth()).then(|| Problem {
+    (is_enabled && by_operator && cluster.spec.auth == Auth::Unmanaged).then(|| Problem {
         reason: "AuthStillEnabled".to_owned(),
         message: message.to_owned(),
         needs_user: true,

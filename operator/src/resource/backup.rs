@@ -97,7 +97,7 @@ pub struct BackupStatus {
     /// Details of the current phase.
     #[serde(default)]
     pub message: String,
-    /// Name of the stored backup, for use in `bootstrap.restore.backup`.
+    /// Name of the stored backup, by which a restore selects it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// Revision of the cluster in the backup.

@@ -7,13 +7,19 @@ use k8s_openapi::{
         Affinity, Container, EnvVar, LocalObjectReference, PodSecurityContext, ResourceRequirements, Toleration,
         TopologySpreadConstraint, Volume, VolumeMount,
     },
-    apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Condition},
+    apimachinery::pkg::{
+        api::resource::Quantity,
+        apis::meta::v1::{Condition, Time},
+    },
 };
 use kube::{CustomResource, KubeSchema};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use super::{Bootstrap, Console, Discovery, PendingPassword, PodTemplate, Progress, SecretKey, ZooKeeper, is_default};
+use super::{
+    Bootstrap, Console, Discovery, PendingPassword, PodTemplate, Progress, RestoredBackup, SecretKey, ZooKeeper,
+    is_default,
+};
 
 /// Matches the server flags that `extraArgs` may not set.
 const OWNED_FLAGS: &str = "name|(data|wal)-dir|config-file|join|resume|force.*|expect-.*|discovery.*|proxy|listen-dns|initial-cluster.*|[a-z-]*-urls|\
@@ -61,7 +67,7 @@ fn flag_variable_rule() -> String {
          (has(oldSelf.status) && has(oldSelf.status.progress) ? \
          has(oldSelf.status.restored) || has(oldSelf.status.restoreSkipped) : !has(self.spec.bootstrap))"
     )
-        .message("bootstrap is immutable, but can be removed once the restore is complete; to restore a backup, create a new cluster")
+        .message("bootstrap is immutable, but can be removed once the restore is complete; to restore a backup, run `kubectl conclave restore`")
 )]
 #[x_kube(
     validation = Rule::new("self.replicas % 2 == 1")
@@ -76,7 +82,7 @@ fn flag_variable_rule() -> String {
         .message("upgrade or downgrade by one minor version at a time")
         .field_path(".version"),
     validation = Rule::new("!has(self.bootstrap) || !has(oldSelf.bootstrap) || self.bootstrap == oldSelf.bootstrap")
-        .message("bootstrap is immutable; to restore a backup, create a new cluster")
+        .message("bootstrap is immutable; to restore a backup, run `kubectl conclave restore`, or create this resource again")
         .field_path(".bootstrap"),
     validation = Rule::new("!has(self.auth) || self.auth != 'Enabled' || self.tls.mode != 'Disabled'")
         .message("authentication requires TLS, because the operator authenticates with a certificate")
@@ -120,7 +126,7 @@ pub struct ClusterSpec {
     /// Stops all Pods and keeps the disks.
     #[serde(default, skip_serializing_if = "is_default")]
     pub hibernate: bool,
-    /// Initial data. If unset, the cluster starts empty. Ignored when the disks of an earlier cluster of this name exist.
+    /// Initial data. If unset, the cluster starts empty. If an earlier cluster's disks exist, they are used, and `RestoreSkipped` is reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bootstrap: Option<Bootstrap>,
     #[serde(default)]
@@ -243,7 +249,7 @@ pub enum Retention {
         "self.mode == oldSelf.mode && has(self.secrets) == has(oldSelf.secrets) && \
          (!has(self.secrets) || self.secrets == oldSelf.secrets)"
     )
-        .message("the TLS mode and Secret names are immutable; to change them, restore a backup into a new cluster")
+        .message("the TLS mode and Secret names are immutable; if they do not fit the kept claims, delete this resource with `storage.whenDeleted: Retain` and create it again; to turn TLS on or off, restore a backup into a new cluster")
 )]
 #[serde(rename_all = "camelCase")]
 pub struct Tls {
@@ -418,7 +424,7 @@ pub struct Service {
     /// Extra labels for the client Service.
     #[serde(default, skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
-    /// CIDR ranges that may connect through the load balancer.
+    /// CIDR ranges that may connect through the load balancer. They do not restrict the Service's node ports.
     #[serde(default, skip_serializing_if = "is_default")]
     pub load_balancer_source_ranges: Vec<String>,
     /// IP family policy of the client and peer Services: `SingleStack`, `PreferDualStack` or `RequireDualStack`.
@@ -506,6 +512,18 @@ pub struct ClusterStatus {
     /// Hash of the `bootstrap` that was restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<String>,
+    /// Whether the skipped `bootstrap` asks for other data than the cluster has. While this is true, no backup starts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_missed: Option<bool>,
+    /// The data that `bootstrap` or the last restore operation has restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_backup: Option<RestoredBackup>,
+    /// The data that the running restore operation has put on a new disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prepared_backup: Option<RestoredBackup>,
+    /// When a restore operation or a quorum recovery last replaced the cluster. Older backups are of another cluster ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_at: Option<Time>,
     /// Connect string for ZooKeeper clients. Its addresses stay valid when members are replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zookeeper_connect: Option<String>,

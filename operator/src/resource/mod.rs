@@ -17,6 +17,7 @@ mod front_ends;
 mod operation;
 mod place;
 mod progress;
+mod restore;
 mod schedule;
 mod secret;
 mod template;
@@ -37,6 +38,7 @@ pub use operation::{
 pub use place::Place;
 pub use progress::{Progress, Unreadable};
 pub(crate) use progress::{read_id, read_uid, read_version, write_id, write_uid};
+pub use restore::{APPROVED, PreparedRestore, RestoreTask, RestoredBackup};
 pub use schedule::{ConclaveBackupSchedule, Continuous, Restorable, ScheduleSpec, ScheduleStatus};
 pub use secret::SecretKey;
 pub use template::PodTemplate;
@@ -71,7 +73,7 @@ pub fn definitions() -> Vec<CustomResourceDefinition> {
             normalize(schema);
             set_default_status(schema);
             if definition.spec.names.kind == "ConclaveCluster" {
-                schema.x_kubernetes_validations.get_or_insert_default().push(service_name_rule());
+                schema.x_kubernetes_validations.get_or_insert_default().extend([service_name_rule(), exposure_rule()]);
                 limit_env_name_length(schema);
             }
         }
@@ -114,6 +116,31 @@ fn set_default_status(schema: &mut JSONSchemaProps) {
         default["phase"] = "Pending".into();
     }
     status.default = Some(JSON(default));
+}
+
+/// Refuses to let callers from outside reach a cluster without TLS, which cannot have authentication either. An existing
+/// exposure stays valid, so that such a cluster can still be changed and repaired.
+fn exposure_rule() -> ValidationRule {
+    let has_type = |spec: &str, kind: &str| {
+        format!("has({spec}.service) && has({spec}.service.type) && {spec}.service.type == '{kind}'")
+    };
+    let has_open_balancer = |spec: &str| {
+        let ranges = format!("{spec}.service.loadBalancerSourceRanges");
+        format!("{} && (!has({ranges}) || {ranges}.size() == 0)", has_type(spec, "LoadBalancer"))
+    };
+
+    let (new, old) = ("self.spec", "oldSelf.value().spec");
+    let is_open = format!("{} || {}", has_open_balancer(new), has_type(new, "NodePort"));
+    let was_as_open =
+        format!("{} || {} && {}", has_open_balancer(old), has_type(old, "NodePort"), has_type(new, "NodePort"));
+    let message = "without TLS, anyone who reaches this Service could read and write all keys; use TLS, the type \
+                   ClusterIP, or a LoadBalancer with service.loadBalancerSourceRanges";
+    ValidationRule {
+        rule: format!("{new}.tls.mode != 'Disabled' || !({is_open}) || oldSelf.hasValue() && ({was_as_open})"),
+        message: Some(message.to_owned()),
+        optional_old_self: Some(true),
+        ..ValidationRule::default()
+    }
 }
 
 /// Requires that a cluster's name is valid for a Service. The rule applies on creation only, so that an existing

@@ -7,7 +7,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{is_default, time};
+use super::{PreparedRestore, RestoreTask, is_default, time};
 
 /// A task that runs once on a cluster. Create a new operation to repeat it.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -46,6 +46,8 @@ pub struct OperationSpec {
 pub enum Task {
     /// Rebuilds the cluster from one member after a majority was lost permanently. Writes that it lacks are lost.
     RecoverQuorum(RecoverQuorum),
+    /// Replaces the cluster's data with a backup, on new members. The old disks are kept.
+    Restore(Box<RestoreTask>),
     /// Transfers leadership to a member.
     MoveLeader(MoveLeader),
     /// Recreates Pods on their disks, one at a time and the leader last.
@@ -128,6 +130,8 @@ pub struct OperationStatus {
     /// Target revision of a compaction, fixed when it starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<i64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<PreparedRestore>,
     /// When the operation succeeded or was rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub finished_at: Option<Time>,

@@ -9,7 +9,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::plan::{
-    ClusterId, MemberId, Moved, Operation, OperationKind, Recovery, Revision, Serial, Stage, Stamp, Status,
+    ClusterId, MemberId, Moved, Operation, OperationKind, Recovery, RestorePhase, RestoreResult, Restoring, Revision,
+    Serial, Stage, Stamp, Status,
 };
 
 /// The format version. There is only one so far.
@@ -36,10 +37,32 @@ pub struct Progress {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovered: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_restore: Option<RestoreRecord>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutRecord>,
     /// Number of a lost member that stays stopped while it is replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_voter: Option<u32>,
+}
+
+/// The last restore operation that has ended.
+#[derive(JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RestoreRecord {
+    /// UID of the operation.
+    pub request: String,
+    /// Why it was cancelled. Unset if it has succeeded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+}
+
+impl RestoreRecord {
+    fn of(result: &RestoreResult) -> Self {
+        Self { request: write_uid(result.request), failure: result.failure.clone() }
+    }
+
+    fn read(&self) -> Result<RestoreResult, Unreadable> {
+        Ok(RestoreResult { request: read_uid(&self.request)?, failure: self.failure.clone() })
+    }
 }
 
 /// The rollout in progress.
@@ -84,6 +107,23 @@ pub enum StageRecord {
         lost: String,
         /// Whether the survivor's data has been converted.
         remade: bool,
+    },
+    /// A backup is replacing the cluster's data.
+    Restoring {
+        /// UID of the restore operation.
+        request: String,
+        /// ID of the cluster that is replaced.
+        old: String,
+        /// Number of the first new member.
+        seed: u32,
+        /// How far the restore has come.
+        phase: RestorePhase,
+        /// When the phase began, in Unix seconds.
+        since: u64,
+        /// Seconds between the last old member and the first new one.
+        wait: u64,
+        /// Whether the restore has interrupted other work.
+        interrupted: bool,
     },
     /// The cluster exists.
     Running {
@@ -164,6 +204,17 @@ impl Progress {
                 lost: write_id(lost.0),
                 remade: recreated,
             }),
+            Stage::Restoring(Restoring { request, old, seed, phase, since_s, wait_s, interrupted }) => {
+                Some(StageRecord::Restoring {
+                    request: write_uid(request),
+                    old: write_id(old.0),
+                    seed: seed.0,
+                    phase,
+                    since: since_s,
+                    wait: wait_s,
+                    interrupted,
+                })
+            }
             Stage::Running { cluster, operation } => Some(StageRecord::Running {
                 cluster: write_id(cluster.0),
                 operation: operation
@@ -177,6 +228,7 @@ impl Progress {
             suspected: status.suspected_s,
             failed_join: status.failed_join_s,
             recovered: status.recovered.map(write_uid),
+            last_restore: status.last_restore.as_ref().map(RestoreRecord::of),
             rollout: status.moved.as_ref().map(RolloutRecord::of),
             lost_voter: status.lost_voter.map(|serial| serial.0),
         }
@@ -199,6 +251,17 @@ impl Progress {
                 lost: ClusterId(read_id(lost)?),
                 recreated: *remade,
             },
+            Some(StageRecord::Restoring { request, old, seed, phase, since, wait, interrupted }) => {
+                Stage::Restoring(Restoring {
+                    request: read_uid(request)?,
+                    old: ClusterId(read_id(old)?),
+                    seed: Serial(*seed),
+                    phase: *phase,
+                    since_s: *since,
+                    wait_s: *wait,
+                    interrupted: *interrupted,
+                })
+            }
             Some(StageRecord::Running { cluster, operation }) => Stage::Running {
                 cluster: ClusterId(read_id(cluster)?),
                 operation: operation.as_ref().map(OperationRecord::read).transpose()?,
@@ -211,6 +274,7 @@ impl Progress {
             suspected_s: self.suspected,
             failed_join_s: self.failed_join,
             recovered: self.recovered.as_deref().map(read_uid).transpose()?,
+            last_restore: self.last_restore.as_ref().map(RestoreRecord::read).transpose()?,
             working: None,
             lost_voter: self.lost_voter.map(Serial),
             moved: self.rollout.as_ref().map(RolloutRecord::read).transpose()?,

@@ -37,6 +37,10 @@ pub(crate) enum Defect {
     PlacementIgnored,
     /// The fourth voter is promoted before the fifth has its data.
     PromotedAlone,
+    /// The disk of a restore is not labelled as retained.
+    SeedNotKept,
+    /// A restore stops the old members while a call may still create one of their Pods.
+    LateCallsIgnored,
 }
 
 impl Defect {
@@ -75,6 +79,7 @@ impl Defect {
                 view.disks.values_mut().for_each(|disk| disk.location = None);
             }
             Self::PromotedAlone => view.pods.values_mut().for_each(|pod| pod.max_learners = 1),
+            Self::LateCallsIgnored => view.pods.values_mut().for_each(|pod| pod.since_s = 0),
             Self::DiskNotKept => view.desired.when_scaled = Retention::Delete,
             Self::NoQuorumAsked => {
                 if let Cluster::HasLeader(member_list) = &mut view.cluster {
@@ -92,6 +97,12 @@ impl Defect {
             Plan::Act(mut planned) if self == Self::SameModeForAll => {
                 if let Step::CreatePod { mode, .. } = &mut planned.step {
                     *mode = Mode::Bootstrap;
+                }
+                Plan::Act(planned)
+            }
+            Plan::Act(mut planned) if self == Self::SeedNotKept => {
+                if let Step::CreateKeptDisk { serial, bytes } = planned.step {
+                    planned.step = Step::CreateDisk { serial, bytes, read_replica: false, seed: false };
                 }
                 Plan::Act(planned)
             }

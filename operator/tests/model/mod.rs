@@ -1,7 +1,7 @@
 //! A small, exhaustively explored model of the planner's environment.
 //!
 //! [`world`] models the API server, kubelets and disks, and [`raft`] models the cluster with the server's own checks.
-//! Some scenarios add [`nodes`] and a scheduler.
+//! Some scenarios add [`nodes`] and a scheduler, or the second cluster of a [`restore`].
 //! [`moves`] enumerates and applies transitions: steps of the real planner, passing time, and the faults that the
 //! scenario allows. [`search`] explores them breadth first, so that counterexamples are minimal. [`defects`]
 //! deliberately breaks the planner or its guards.
@@ -14,5 +14,6 @@ pub(crate) mod defects;
 pub(crate) mod moves;
 pub(crate) mod nodes;
 pub(crate) mod raft;
+pub(crate) mod restore;
 pub(crate) mod search;
 pub(crate) mod world;

@@ -27,6 +27,8 @@ pub(crate) enum Move {
     Arrive,
     /// The planner's timeout passes.
     Wait,
+    /// A restore's wait for the clients' locks passes.
+    ExpireLocks,
     /// The desired state changes.
     ChangeDesired,
     Start(Serial),
@@ -88,6 +90,7 @@ impl World {
             moves.push(Move::ChangeDesired);
         }
         moves.push(Move::Operate);
+        moves.extend(self.lock_expiry());
         if self.nodes.is_some() {
             moves.extend(self.node_returns());
         }
@@ -106,7 +109,7 @@ impl World {
             moves.push(Move::OperateOnStaleView);
         }
         if self.faults.lost_statuses > 0
-            && matches!(self.status.stage, Stage::Bootstrapping { .. } | Stage::Running { .. })
+            && matches!(self.status.stage, Stage::Bootstrapping { .. } | Stage::Restoring(_) | Stage::Running { .. })
         {
             moves.extend([false, true].map(|recreated| Move::LoseStatus { recreated }));
         }
@@ -151,6 +154,7 @@ impl World {
                 Some(())
             }
             Move::Wait => next.wait(),
+            Move::ExpireLocks => next.expire_locks(),
             Move::ChangeDesired => {
                 next.desired = Rc::new(rules.desired_states[rules.desired_states.len() - next.changes_left].clone());
                 next.changes_left -= 1;
@@ -260,25 +264,13 @@ impl World {
                 if had.is_some_and(|member| member.started) && !call.excused {
                     return Err(format!("a new disk for {serial}, who has run on another one"));
                 }
-                let stamp = self.new_stamp(*serial);
-                self.disks.insert(
-                    *serial,
-                    Disk {
-                        stamp,
-                        member: None,
-                        cluster: None,
-                        bytes: *bytes,
-                        retained: false,
-                        read_replica: *read_replica,
-                        seed: *seed,
-                        other_bootstrap: false,
-                        disposable: false,
-                        state: DiskState::Intact,
-                        location: None,
-                    },
-                );
-                self.data.insert(*serial, None);
+                let disk = self.create_disk(*serial, *bytes);
+                (disk.read_replica, disk.seed) = (*read_replica, *seed);
             }
+            Step::CreateKeptDisk { serial, bytes } if !self.disks.contains_key(serial) => {
+                self.create_disk(*serial, *bytes).retained = true;
+            }
+            Step::ActivateDisk { serial } => self.change_disk(*serial, |disk| disk.retained = false),
             Step::MarkDisk { serial, cluster, member } => self.mark_disk(*serial, *cluster, *member),
             Step::GrowDisk { serial, bytes } => self.change_disk(*serial, |disk| disk.bytes = *bytes),
             Step::KeepDisk { serial } => self.change_disk(*serial, |disk| disk.retained = true),
@@ -299,13 +291,35 @@ impl World {
                 }
                 self.check_tolerance(before, call.excused)?;
             }
-            Step::CreateDisk { .. } | Step::CreatePod { .. } | Step::Compact { .. } | Step::FinalizeUpgrade => {}
+            Step::CreateDisk { .. }
+            | Step::CreateKeptDisk { .. }
+            | Step::CreatePod { .. }
+            | Step::Compact { .. }
+            | Step::FinalizeUpgrade => {}
         }
 
         if had_quorum && !self.has_quorum() && !call.stop_requested && !call.excused {
             return Err(format!("no quorum is left after: {:?} ({})", call.act.step, call.act.reason));
         }
         Ok(())
+    }
+
+    fn create_disk(&mut self, serial: Serial, bytes: u64) -> &mut Disk {
+        let disk = Disk {
+            stamp: self.new_stamp(serial),
+            member: None,
+            cluster: None,
+            bytes,
+            retained: false,
+            read_replica: false,
+            seed: false,
+            other_bootstrap: false,
+            disposable: false,
+            state: DiskState::Intact,
+            location: None,
+        };
+        self.data.insert(serial, None);
+        self.disks.entry(serial).or_insert(disk)
     }
 
     fn mark_disk(&mut self, serial: Serial, cluster: ClusterId, member: MemberId) {
@@ -319,7 +333,7 @@ impl World {
     }
 
     fn is_stop_requested(&self) -> bool {
-        self.desired.lifecycle != Lifecycle::Running || !matches!(self.status.stage, Stage::Running { .. })
+        self.desired.lifecycle != Lifecycle::Running || !self.status.stage.serves_clients()
     }
 
     /// Counts the voters that are staying. A single-member cluster never has one to spare.
@@ -382,7 +396,8 @@ impl World {
                 id.zip(raft.as_ref()).is_some_and(|(id, raft)| raft.members.contains_key(&id)),
             ),
         };
-        if id.is_some() && (in_use || policy == Retention::Retain) {
+        let was_replaced = id.is_some_and(|id| self.others.was_old_member(id));
+        if id.is_some() && (in_use || was_replaced || policy == Retention::Retain) {
             return Err(format!("the disk of {serial} is deleted, which holds data that nobody gave up"));
         }
         self.change_disk(serial, |disk| disk.state = DiskState::Leaving);
@@ -412,6 +427,7 @@ impl World {
         self.status.working = None;
         self.status.moved = None;
         self.status.lost_voter = None;
+        self.status.last_restore = None;
         self.change_status();
         if recreated {
             self.pods.clear();
@@ -458,6 +474,7 @@ impl World {
         self.faults.delays = self.faults.delays.saturating_sub(1);
         self.call = None;
         self.old = None;
+        self.age_restore();
         if let Stage::Running { operation: Some(operation), .. } = &mut self.status.stage {
             operation.since_s = LONG_AGO_S;
         }

@@ -6,13 +6,13 @@ use std::{
     hash::{Hash, Hasher},
 };
 
-use conclave_operator::plan::{Desired, Lifecycle, Mode, Plan, Request, Stage};
+use conclave_operator::plan::{Desired, Lifecycle, MemberId, Mode, Plan, Request, Stage};
 
 use super::{
     defects::Defect,
     moves::{Move, Rules},
     nodes::Nodes,
-    raft::Raft,
+    raft::{Member, Raft},
     world::{Faults, World},
 };
 
@@ -207,15 +207,19 @@ impl World {
     fn check_converged(&self, rules: &Rules) -> Result<(), String> {
         let plan = rules.plan(&self.observe());
         let raft = self.raft.as_ref();
-        let with_data = raft
-            .map(|raft| raft.voters().filter(|(id, member)| self.data.get(&member.serial) == Some(&Some(*id))).count());
+        // A restore that is interrupted after the old members have stopped leaves their disks labelled as retained.
+        let has_data = |(id, member): &(MemberId, &Member)| {
+            self.data.get(&member.serial) == Some(&Some(*id)) && !self.disks[&member.serial].retained
+        };
+        let with_data = raft.map(|raft| raft.voters().filter(has_data).count());
+        let is_unrecorded = self.status.stage == Stage::New && self.others.has_replaced();
         let is_another =
             |raft: &Raft| matches!(self.status.stage, Stage::Running { cluster, .. } if cluster != raft.cluster);
         let is_lost =
             raft.zip(with_data).is_some_and(|(raft, with_data)| with_data < raft.quorum() || is_another(raft));
 
         let healthy = match self.desired.lifecycle {
-            Lifecycle::Running if is_lost => matches!(plan, Plan::Blocked(_)),
+            Lifecycle::Running if is_lost || is_unrecorded => matches!(plan, Plan::Blocked(_)),
             Lifecycle::Running => plan == Plan::Settled && self.is_as_requested() && self.is_spread(),
             Lifecycle::Hibernating | Lifecycle::Deleted => plan == Plan::Settled && self.pods.is_empty(),
             Lifecycle::Paused => true,
@@ -248,6 +252,13 @@ impl World {
             Request::Lead(serial) => raft.find(*serial).is_none_or(|id| Some(id) == raft.leader),
             Request::Compact(_) => true,
         });
-        members && is_idle && done && (raft.members.len(), self.pods.len(), disks) == (count, count, count)
+        let has_failed = self.status.last_restore.as_ref().is_some_and(|result| result.failure.is_some());
+        let is_restored =
+            self.desired.restore.as_ref().is_none_or(|restore| restore.replaces != raft.cluster || has_failed);
+        members
+            && is_idle
+            && done
+            && is_restored
+            && (raft.members.len(), self.pods.len(), disks) == (count, count, count)
     }
 }

@@ -11,6 +11,7 @@ use conclave_operator::plan::{
 use super::{
     nodes::Nodes,
     raft::{Member, Raft},
+    restore::OtherClusters,
 };
 
 /// The model has only two times: now and long ago.
@@ -74,6 +75,7 @@ pub(crate) struct World {
     /// The member whose data each disk holds, or `None` if it is empty.
     pub(crate) data: BTreeMap<Serial, Option<MemberId>>,
     pub(crate) raft: Option<Raft>,
+    pub(crate) others: Box<OtherClusters>,
     /// The stale view of an operator whose watches have stopped. Another operator may have a current view.
     pub(crate) old: Option<Rc<Observed>>,
     pub(crate) call: Option<Call>,
@@ -105,6 +107,7 @@ pub(crate) fn desired(replicas: u32) -> Desired {
         lost_after_s: 300,
         min_ready_s: 0,
         recovery: None,
+        restore: None,
         requests: Vec::new(),
     }
 }
@@ -119,6 +122,7 @@ impl World {
             pods: BTreeMap::new(),
             data: BTreeMap::new(),
             raft: None,
+            others: Box::default(),
             old: None,
             call: None,
             faults: Faults::default(),
@@ -147,7 +151,7 @@ impl World {
                 members,
             })
         });
-        Observed {
+        let mut observed = Observed {
             now_s: NOW_S,
             desired: (*self.desired).clone(),
             status: self.status.clone(),
@@ -155,7 +159,9 @@ impl World {
             pods: self.pods.clone(),
             cluster,
             nodes: self.nodes.as_ref().map_or_else(Vec::new, |nodes| nodes.all.clone()),
-        }
+        };
+        self.show_age_of_pods(&mut observed);
+        observed
     }
 
     /// Applies the immediate consequences of the last move.
@@ -183,6 +189,7 @@ impl World {
             self.call.iter_mut().for_each(|call| call.excused &= !all_healthy);
             self.serve()?;
         }
+        self.settle_other_clusters()?;
         self.check_templates()
     }
 
@@ -211,7 +218,7 @@ impl World {
         let Some(raft) = self.raft.as_ref().filter(|raft| raft.leader.is_some()) else { return Ok(()) };
         let serves =
             |member: &Member| member.alive && (self.seeds_serve || self.pods[&member.serial].mode != Mode::Bootstrap);
-        if !matches!(self.status.stage, Stage::Running { .. }) || !raft.voters().any(|(_, member)| serves(member)) {
+        if !self.status.stage.serves_clients() || !raft.voters().any(|(_, member)| serves(member)) {
             return Ok(());
         }
         match self.served.replace(raft.cluster) {
@@ -239,12 +246,14 @@ impl World {
         let state = match (pod.mode, data) {
             (Mode::Bootstrap, None) => self.found(serial)?,
             (Mode::Recover, Some(_)) => self.recover(serial)?,
+            (Mode::Restore, None) => self.restore_backup(serial),
+            (Mode::Restore, Some(_)) => PodState::Done,
             (Mode::Join, None) if !leader_view => return Ok(None),
             (Mode::Join, None) => self.claim(serial, listed),
             (Mode::Resume(Some(expected)), Some(id)) if expected != id => PodState::Rejected,
-            // A removed member is rejected and exits.
             (_, Some(id)) if listed == Some(id) => PodState::Running,
-            _ => PodState::Rejected,
+            (_, Some(id)) => self.start_in_other_cluster(id)?,
+            (_, None) => PodState::Rejected,
         };
         self.change_pod(serial, state);
         Ok(Some(()))

@@ -88,6 +88,7 @@ pub(crate) fn empty_state(replicas: u32) -> Observed {
         lost_after_s: 300,
         min_ready_s: 5,
         recovery: None,
+        restore: None,
         requests: Vec::new(),
     };
     let status = Status { next_serial: Serial(1), ..Status::new(7) };

@@ -3,7 +3,8 @@
 use std::{fs, io, os::unix::fs::PermissionsExt, process::ExitCode};
 
 use conclave_operator::{
-    manifest::{CERTIFICATE, KEY, Names, TRUSTED},
+    manifest::{CERTIFICATE, KEY, Names, TRUSTED, mode_of},
+    plan::Mode,
     resource::{ConclaveCluster, TlsMode},
 };
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -30,7 +31,8 @@ pub(crate) async fn connect(
     let cluster = target.api::<ConclaveCluster>().get(&target.name).await?;
     let pods = target.api::<Pod>();
     let member_pods = pods.list(&ListParams::default().labels(&Names::of(&cluster).label_query())).await?;
-    let serving = member_pods.into_iter().find(is_ready);
+    // A restore Pod has no probe, so it is ready although it runs no server.
+    let serving = member_pods.into_iter().find(|pod| is_ready(pod) && mode_of(pod) != Some(Mode::Restore));
     let name = &target.name;
     let serving = serving.ok_or_else(|| format!("no member is ready; see `kubectl conclave status {name}`"))?;
 

@@ -4,7 +4,7 @@
 //! target → the selected cluster      forward → port forwarding to its members
 //! status → a one-screen summary      report → a diagnostic archive
 //! operation → one-off operations      change → changes to the spec      connect → client access
-//! backup → backups, and clusters restored from them
+//! backup → backups      restore → the dialogue of a restore
 //! ```
 //!
 //! The plugin changes a cluster only by writing resources. The operator makes every decision that could lose data.
@@ -18,6 +18,7 @@ mod connect;
 mod forward;
 mod operation;
 mod report;
+mod restore;
 mod status;
 mod target;
 #[cfg(test)]
@@ -100,20 +101,14 @@ enum Command {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Create a new cluster from this cluster's specification and one of its backups
-    #[command(after_help = "Example:\n  kubectl conclave restore orders orders-new")]
+    /// Replace the cluster's data with a backup; the backup is checked and shown before anything stops
+    #[command(after_help = "Examples:\n  kubectl conclave restore orders --to-time=2026-12-24T17:29:59Z\n  \
+                            kubectl conclave restore orders --backup=NAME --yes")]
     Restore {
         #[command(flatten)]
         cluster: Cluster,
-        /// Name of the new cluster
-        name: String,
         #[command(flatten)]
-        point: backup::Point,
-        /// Secret with a certificate for the new cluster's members, if tls.mode is Secrets [default: the original's]
-        #[arg(long, value_name = "SECRET")]
-        members_secret: Option<String>,
-        #[command(flatten)]
-        from: backup::LocationArgs,
+        args: Box<restore::RestoreArgs>,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -254,8 +249,9 @@ async fn run(context: &ContextArgs, command: Command) -> Done<ExitCode> {
         Command::Backup { cluster, to, wait } => {
             backup::take(&target(cluster).await?, to, !wait.no_wait).await?;
         }
-        Command::Restore { cluster, name, point, members_secret, from, wait } => {
-            backup::restore(&target(cluster).await?, name, from, point, members_secret, !wait.no_wait).await?;
+        Command::Restore { cluster, args, wait } => {
+            args.refuse_copy()?;
+            restore::run(&target(cluster).await?, &args, context, !wait.no_wait).await?;
         }
         Command::RecoverQuorum { survivor: Member { cluster, member: survivor, wait }, accept_data_loss } => {
             if !accept_data_loss {

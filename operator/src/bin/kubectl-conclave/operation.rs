@@ -35,9 +35,9 @@ pub(crate) fn confirm_data_loss() -> Done {
 }
 
 /// The status of a request, as reported by the operator.
-pub(crate) enum RequestStatus {
+pub(crate) enum RequestStatus<T> {
     InProgress(String),
-    Done(String),
+    Done(T),
     /// The request failed permanently.
     Failed(String),
 }
@@ -48,50 +48,66 @@ pub(crate) enum RequestStatus {
 /// Fails if the operation is rejected or cannot complete.
 pub(crate) async fn execute(target: &TargetCluster, task: Task, waits: bool) -> Done {
     let spec = OperationSpec { cluster: target.name.clone(), task, ttl_seconds_after_finished: Some(RETENTION_S) };
-    let status_of = |operation: &ConclaveOperation| {
-        // Until an operator writes a status, the API server shows an `UNOBSERVED` default.
-        let OperationStatus { phase, message, .. } =
-            operation.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?;
-        Some(match phase {
-            Phase::Pending | Phase::Running => RequestStatus::InProgress(message),
-            Phase::Succeeded => RequestStatus::Done(message),
-            Phase::Rejected => RequestStatus::Failed(format!("refused: {message}")),
-        })
-    };
-    submit(target, ConclaveOperation::new("", spec), waits, status_of).await
+    let name = create(target, ConclaveOperation::new("", spec)).await?;
+    if waits {
+        println!("{}", follow(target, &name, status_of).await?);
+    } else {
+        print_how_to_follow::<ConclaveOperation>(target, &name);
+    }
+    Ok(())
 }
 
-/// Creates a request resource with a generated name, and follows its status if `waits` is set. `status_of` returns
-/// `None` until an operator has processed the request.
+/// Returns the status of an operation, with its last message as the result.
+pub(crate) fn status_of(operation: &ConclaveOperation) -> Option<RequestStatus<String>> {
+    // Until an operator writes a status, the API server shows an `UNOBSERVED` default.
+    let OperationStatus { phase, message, .. } =
+        operation.status.clone().filter(|status| status.observed_generation != Some(UNOBSERVED))?;
+    Some(match phase {
+        Phase::Pending | Phase::Running => RequestStatus::InProgress(message),
+        Phase::Succeeded => RequestStatus::Done(message),
+        Phase::Rejected => RequestStatus::Failed(format!("refused: {message}")),
+    })
+}
+
+/// Creates a request resource with a generated name, and returns that name.
 ///
 /// # Errors
-/// Fails if the request fails, is deleted or is never processed.
-pub(crate) async fn submit<K>(
-    target: &TargetCluster,
-    mut requested: K,
-    waits: bool,
-    status_of: impl Fn(&K) -> Option<RequestStatus>,
-) -> Done
+/// Fails if the API server rejects the resource.
+pub(crate) async fn create<K>(target: &TargetCluster, mut requested: K) -> Done<String>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned,
 {
     let meta = requested.meta_mut();
     meta.name = None;
     meta.generate_name = Some(format!("{}-", target.name));
-    let requests = target.api::<K>();
-    let name = requests.create(&PostParams::default(), &requested).await?.name_any();
-    let namespace = &target.namespace;
-    if !waits {
-        println!("requested; follow it with `kubectl get {} {name} --namespace {namespace}`", K::plural(&()));
-        return Ok(());
-    }
+    Ok(target.api::<K>().create(&PostParams::default(), &requested).await?.name_any())
+}
 
+pub(crate) fn print_how_to_follow<K: Resource<DynamicType = ()>>(target: &TargetCluster, name: &str) {
+    println!("requested; follow it with `kubectl get {} {name} --namespace {}`", K::plural(&()), target.namespace);
+}
+
+/// Prints the progress of a request, and returns its result. `status_of` returns `None` until an operator has processed
+/// the request.
+///
+/// # Errors
+/// Fails if the request fails, is deleted or is never processed.
+pub(crate) async fn follow<K, T>(
+    target: &TargetCluster,
+    name: &str,
+    status_of: impl Fn(&K) -> Option<RequestStatus<T>>,
+) -> Done<T>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,
+{
+    let requests = target.api::<K>();
+    let namespace = &target.namespace;
     let started = Instant::now();
     let mut reported = String::new();
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     loop {
         ticker.tick().await;
-        let request = requests.get_opt(&name).await?.ok_or_else(|| format!("{name} was deleted"))?;
+        let request = requests.get_opt(name).await?.ok_or_else(|| format!("{name} was deleted"))?;
         match status_of(&request) {
             None if started.elapsed() > OPERATOR_TIMEOUT => {
                 return Err(format!(
@@ -101,10 +117,7 @@ where
                 .into());
             }
             Some(RequestStatus::Failed(reason)) => return Err(reason.into()),
-            Some(RequestStatus::Done(message)) => {
-                println!("{message}");
-                return Ok(());
-            }
+            Some(RequestStatus::Done(result)) => return Ok(result),
             Some(RequestStatus::InProgress(message)) if message != reported => {
                 eprintln!("{:>4} s  {message}", started.elapsed().as_secs());
                 reported = message;

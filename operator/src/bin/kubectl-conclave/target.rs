@@ -30,6 +30,14 @@ pub(crate) struct ContextArgs {
     kubeconfig: Option<PathBuf>,
 }
 
+impl ContextArgs {
+    /// Returns the flags that select the same Kubernetes cluster again.
+    pub(crate) fn flags(&self) -> Vec<String> {
+        let context = self.context.iter().map(|context| format!("--context={context}"));
+        context.chain(self.kubeconfig.iter().map(|file| format!("--kubeconfig={}", file.display()))).collect()
+    }
+}
+
 pub(crate) struct TargetCluster {
     pub(crate) client: Client,
     pub(crate) namespace: String,

@@ -15,7 +15,7 @@ use conclave_operator::{
     members::{LeaderView, MemberResponses, UnreachableSince},
     observe::Objects,
     plan::{ClusterId, MemberId, Serial},
-    resource::{ClusterSpec, ConclaveCluster, ServiceType, time},
+    resource::{ConclaveCluster, time},
 };
 use conclave_wire::{
     conclave::admin::v1::{InfoResponse, MemberProgress},
@@ -27,7 +27,7 @@ use kube::api::{ListParams, ObjectList};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
-use crate::{Cli, backup, change, report, status};
+use crate::{Cli, change, report, status};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -196,29 +196,6 @@ async fn a_report_has_the_newest_events_of_all_pages() {
     let is_wanted = |event: &Event| event.involved_object.name.as_deref() == Some("orders");
     let kept = report::newest_events(fetch_page, is_wanted).await.unwrap();
     assert_eq!(kept, (200..1_200).map(|seconds| event("orders", seconds)).collect::<Vec<_>>());
-}
-
-#[test]
-fn a_restored_copy_has_its_own_address_and_certificate() {
-    let mut spec: ClusterSpec = serde_json::from_value(json!({
-        "version": "0.4.1",
-        "tls": { "mode": "Secrets", "secrets": { "members": "old", "client": "operator" } },
-        "service": { "type": "LoadBalancer", "annotations": { "hostname": "orders.example.com" } },
-    }))
-    .unwrap();
-    assert_eq!(backup::adapt_for_copy(&mut spec, None).unwrap().len(), 2);
-    assert!(spec.service.annotations.is_empty());
-    assert_eq!(spec.service.kind, ServiceType::ClusterIP);
-
-    assert!(backup::adapt_for_copy(&mut spec, Some("new".to_owned())).unwrap().is_empty());
-    assert_eq!(spec.tls.secrets.unwrap().members, "new");
-    assert!(backup::adapt_for_copy(&mut cluster().spec, Some("new".to_owned())).is_err());
-}
-
-#[test]
-fn restore_accepts_an_earlier_cluster_id() {
-    let line = "kubectl-conclave restore orders orders-new --cluster-id=c1 --to-index=7";
-    Cli::command().try_get_matches_from(line.split(' ')).unwrap();
 }
 
 #[test]

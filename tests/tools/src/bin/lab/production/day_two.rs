@@ -104,20 +104,13 @@ pub(super) async fn restore_users(release: &Release) -> Result<()> {
     release.install(&values).await?;
     let writes = Writer::start(as_application(release)).await?.acknowledged();
     backups::disk(&release.cluster, "backups").await?;
-    let plugin = |arguments: &str| {
-        run(&format!("kubectl-conclave {arguments} --claim=backups --namespace={}", release.namespace))
-    };
-    plugin("backup orders")?;
+    run(&format!("kubectl-conclave backup orders --claim=backups --namespace={}", release.namespace))?;
 
-    let [by_plugin, by_helm, undeclared] =
-        ["by-plugin", "by-helm", "undeclared"].map(|name| Release::new(&release.client, &release.namespace, name));
-    plugin("restore orders by-plugin")?;
+    let [copy, undeclared] = ["copy", "undeclared"].map(|name| Release::new(&release.client, &release.namespace, name));
     values["restore"] = json!({ "place": { "claim": "backups" } });
-    by_helm.install(&values).await?;
-    for restored in [&by_plugin, &by_helm] {
-        ensure!(can_log_in(restored, "billing", "of-billing").await? && can_log_in(restored, "root", "of-root").await?);
-        as_application(restored).verify(&writes).await?;
-    }
+    copy.install(&values).await?;
+    ensure!(can_log_in(&copy, "billing", "of-billing").await? && can_log_in(&copy, "root", "of-root").await?);
+    as_application(&copy).verify(&writes).await?;
 
     values["users"] = json!({});
     values["passwordSecrets"] = json!({});

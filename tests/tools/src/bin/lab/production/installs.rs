@@ -125,8 +125,14 @@ async fn exercise(release: &Release) -> Result<()> {
     backups::disk(&release.cluster, "backups").await?;
     let backed_up = writer.acknowledged();
     plugin("backup orders --claim=backups")?;
-    plugin("restore orders copy --claim=backups")?;
-    Release::new(&release.client, &release.namespace, "copy").target().verify(&backed_up).await?;
+    let copy = Release::new(&release.client, &release.namespace, "copy");
+    let mut values: serde_json::Value = serde_json::from_str(&run(&format!(
+        "helm get values orders --namespace={} --output=json",
+        release.namespace
+    ))?)?;
+    values["restore"] = json!({ "place": { "claim": "backups" } });
+    copy.install(&values).await?;
+    copy.target().verify(&backed_up).await?;
     writer.end_step(Step::Planned, "a backup").await?;
     writer.finish().await
 }

@@ -16,6 +16,7 @@ mod features;
 mod fixed_size;
 mod guide;
 mod holders;
+mod in_place;
 mod installs;
 mod no_zones;
 mod node_failures;
@@ -62,6 +63,8 @@ pub(crate) enum Scenario {
     Rollback,
     /// The application logs in to clusters that are restored beside the original.
     RestoreUsers,
+    /// A Deployment under `lock` writes through a restore in place and its undo. The operator is killed in each phase.
+    RestoreInPlace,
     /// A cluster with authentication loses two of three disks, and is recovered.
     RecoverQuorum,
     /// `scripts/deploy.sh` and the commands of the quick start.
@@ -120,6 +123,7 @@ impl Scenario {
                 | Self::Subchart
                 | Self::Curator
                 | Self::Confined
+                | Self::RestoreInPlace
                 | Self::NoZones
                 | Self::NoZonesChart
         )
@@ -208,6 +212,7 @@ async fn run_one(scenario: Scenario, state: &Path, seed: u64) -> Result<()> {
         Scenario::OutOfMemory => out_of_memory::replace_leader(&release).await,
         Scenario::Rollback => day_two::rollback(&release).await,
         Scenario::RestoreUsers => day_two::restore_users(&release).await,
+        Scenario::RestoreInPlace => in_place::restore_and_undo(&release, state).await,
         Scenario::RecoverQuorum => day_two::recover_quorum(&release).await,
         Scenario::Deploy => installs::deploy(&release, state),
         Scenario::Eviction => disruptions::evict_two(&release, state).await,
