@@ -2,6 +2,7 @@
 //!
 //! `source` delivers the keys, and `wanted` turns them into file names. `directory` writes the files, and `ledger`
 //! remembers which are its own. `reload` runs the command. One loop drives them all, so only one acts at a time.
+//! `state` makes that loop's decisions, and `report` tells the user about them.
 //!
 //! *Invariants*
 //!
@@ -12,41 +13,33 @@
 mod directory;
 mod ledger;
 mod reload;
+mod report;
 mod source;
+mod state;
 mod wanted;
 
-use std::{collections::BTreeMap, io, time::Duration};
+use std::{collections::BTreeMap, future::pending, io};
 
 use bytes::Bytes;
-use conclave_client::CacheUpdate;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep_until},
 };
 
-use super::{Invocation, bytes, program::check_executable, readiness::tell_systemd};
+use super::{Invocation, bytes, program::check_executable};
 use crate::{
     cli::{Follow, Globals},
     client::Config,
     failure::{Failure, code},
-    print::{notice, notices, quote, shell_word, warn},
+    print::{notices, quote, shell_word},
     supervisor::Stop,
 };
 use directory::{Directory, Outcome};
 use reload::Reload;
+use report::{Problem, Report};
 use source::Source;
+use state::{Action, Cause, State, Trigger};
 use wanted::{Batch, Wanted};
-
-/// The least time between two comparisons of all files with their keys. They repair the changes of other programs,
-/// and retry the files that could not be written.
-const COMPARISON_INTERVAL: Duration = Duration::from_secs(5);
-/// With many files, the interval is this multiple of a comparison's duration, which bounds their share of the time.
-const COMPARISON_PAUSE_FACTOR: u32 = 100;
-/// The keys of an empty prefix often return in many transactions, as from `revert`. Applying the first would remove the
-/// files of all others, so the writes must pause for this long first.
-const REFILL_QUIET_TIME: Duration = Duration::from_secs(2);
-/// The longest wait for that pause.
-const MAX_REFILL_TIME: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(globals: &Globals, args: Follow) -> Result<(), Failure> {
     let prefix = bytes(args.prefix.clone());
@@ -69,12 +62,8 @@ pub(super) async fn run(globals: &Globals, args: Follow) -> Result<(), Failure> 
         wanted: Wanted::new(prefix.clone(), args.dir.is_some()),
         reload: Reload::new(args.command.clone(), args.timeout),
         skipped: BTreeMap::new(),
-        revision: None,
-        is_ready: false,
-        problem: None,
-        was_empty: false,
-        refill_began: None,
-        next_comparison: Instant::now(),
+        state: State::default(),
+        report: Report::new(prefix.clone()),
         prefix,
         args,
     };
@@ -98,23 +87,16 @@ struct Follower {
     reload: Reload,
     /// The names that were reported as skipped, with the reason.
     skipped: BTreeMap<Bytes, String>,
-    /// The revision of all files, or `None` if they may be of several.
-    revision: Option<i64>,
-    is_ready: bool,
-    /// The reported reason why the files are not current.
-    problem: Option<String>,
-    /// Whether the files were last kept because the prefix was empty.
-    was_empty: bool,
-    /// The time of the first write since then.
-    refill_began: Option<Instant>,
-    next_comparison: Instant,
+    state: State,
+    report: Report,
 }
 
 impl Follower {
     async fn once(&mut self, config: &Config) -> Result<(), Failure> {
         let mut changes = source::subscribe(&config.connect().await?, &self.prefix).await?;
         self.wanted.update(changes.take_update());
-        self.write_files().await?;
+        self.write_files().await.map_err(|problem| problem.failure)?;
+        self.report.current(self.wanted.revision);
         self.reload.run(self.wanted.revision, self.directory.as_ref()).await
     }
 
@@ -122,16 +104,26 @@ impl Follower {
     async fn follow(&mut self, config: Config, stop: &mut Stop) {
         let mut source = Source::new(config, self.prefix.clone());
         loop {
-            let reload_at = self.reload.due().filter(|_| self.revision.is_some());
-            tokio::select! {
+            let reload_at = self.state.revision().and(self.reload.due());
+            let action = tokio::select! {
                 biased;
                 () = stop.requested() => return,
-                update = source.next() => self.catch_up(Some(update)).await,
-                () = sleep_until(self.next_comparison), if self.wanted.revision > 0 => self.catch_up(None).await,
-                () = sleep_until(reload_at.unwrap_or_else(Instant::now)), if reload_at.is_some() => {}
+                update = source.next() => {
+                    self.wanted.update(update);
+                    self.state.on_update(Instant::now())
+                }
+                () = wait_until(self.state.timer()) => {
+                    self.wanted.mark_all();
+                    Action::Write(Trigger::Timer)
+                }
+                () = wait_until(reload_at) => Action::Wait,
+            };
+            if let Action::Write(trigger) = action {
+                self.catch_up(trigger).await;
             }
 
-            if let Some(revision) = self.revision.filter(|_| self.reload.due().is_some_and(|at| at <= Instant::now())) {
+            let is_due = self.reload.due().is_some_and(|at| at <= Instant::now());
+            if let Some(revision) = self.state.revision().filter(|_| is_due) {
                 tokio::select! {
                     () = self.reload.run_and_reschedule(revision, self.directory.as_ref()) => {}
                     () = stop.requested() => return,
@@ -140,81 +132,42 @@ impl Follower {
         }
     }
 
-    /// Writes the files that `update` changes, or compares all files if there is none.
-    async fn catch_up(&mut self, update: Option<CacheUpdate>) {
+    /// Writes the files, and moves to the resulting state.
+    async fn catch_up(&mut self, trigger: Trigger) {
         let began = Instant::now();
-        let (is_comparison, was_ready) = (update.is_none(), self.is_ready);
-        match update {
-            Some(update) => self.wanted.update(update),
-            None => self.wanted.mark_all(),
-        }
-
-        if self.was_empty && !is_comparison {
-            let limit = *self.refill_began.get_or_insert(began) + MAX_REFILL_TIME;
-            self.next_comparison = limit.min(began + REFILL_QUIET_TIME);
-            if began < limit {
-                return;
+        match self.write_files().await {
+            Ok(has_changed) => {
+                self.state.on_written(trigger, self.wanted.revision, has_changed, began..Instant::now());
+                // This precedes the command, which may wait for a unit that starts only after this one.
+                self.report.current(self.wanted.revision);
+                if has_changed {
+                    self.reload.request();
+                }
             }
-        }
-        self.refill_began = None;
-
-        let written = self.write_files().await;
-        // Writing takes far longer than comparing, and says nothing about the next comparison.
-        if is_comparison && matches!(written, Ok(false)) {
-            self.next_comparison = Instant::now() + COMPARISON_INTERVAL.max(began.elapsed() * COMPARISON_PAUSE_FACTOR);
-        } else if is_comparison || written.is_err() || !was_ready {
-            self.next_comparison = Instant::now() + COMPARISON_INTERVAL;
-        }
-
-        let problem = written.err().map(|failure| failure.text().to_owned());
-        if problem != self.problem {
-            match &problem {
-                Some(problem) => warn(problem),
-                None if was_ready => notice(format_args!("Up to date again at revision {}", self.wanted.revision)),
-                None => {}
+            Err(Problem { cause, failure }) => {
+                self.state.on_problem(cause, Instant::now());
+                self.report.problem(&failure);
+                self.wanted.mark_all();
+                if cause == Cause::Directory {
+                    // Some files may have changed.
+                    self.reload.request();
+                }
             }
-            self.problem = problem;
         }
     }
 
     /// Brings the files to the wanted revision, and returns whether any changed.
-    async fn write_files(&mut self) -> Result<bool, Failure> {
-        self.was_empty = self.wanted.is_empty() && !self.args.allow_empty;
-        if self.was_empty {
-            self.wanted.mark_all();
-            let text = format!(
-                "the prefix {} is empty or has no usable key; no file is removed and no command runs without \
-                 --allow-empty. After a mistaken delete, undo it before you put any key: once the prefix has a key, \
-                 the files of all missing keys are removed",
-                quote(&self.prefix)
-            );
-            return Err(Failure::new(code::ERROR, text));
+    async fn write_files(&mut self) -> Result<bool, Problem> {
+        if self.wanted.is_empty() && !self.args.allow_empty {
+            return Err(Problem::empty_prefix(&self.prefix));
+        }
+        if self.args.dir.is_none() {
+            return Ok(self.wanted.take_has_changed());
         }
 
-        let has_changed = if self.args.dir.is_some() {
-            let batch = self.wanted.take_batch();
-            self.write_batch(batch).await.map_err(|error| {
-                // Some files may have changed.
-                self.revision = None;
-                self.reload.request();
-                self.wanted.mark_all();
-                cannot_write(&self.args, &error)
-            })?
-        } else {
-            self.wanted.take_has_changed()
-        };
-        self.revision = Some(self.wanted.revision);
-
-        // This precedes the command, which may wait for a unit that starts only after this one.
-        if !self.is_ready {
-            self.is_ready = true;
-            notice(format_args!("Following {} from revision {}", quote(&self.prefix), self.wanted.revision));
-            tell_systemd();
-        }
-        if has_changed {
-            self.reload.request();
-        }
-        Ok(has_changed)
+        let batch = self.wanted.take_batch();
+        let written = self.write_batch(batch).await;
+        written.map_err(|error| Problem { cause: Cause::Directory, failure: cannot_write(&self.args, &error) })
     }
 
     async fn write_batch(&mut self, batch: Batch) -> io::Result<bool> {
@@ -251,4 +204,12 @@ impl Follower {
 fn cannot_write(args: &Follow, error: &io::Error) -> Failure {
     let path = args.dir.as_deref().map(|path| quote(path.as_os_str().as_encoded_bytes())).unwrap_or_default();
     Failure::new(code::ERROR, format!("cannot update the directory {path}: {error}"))
+}
+
+/// Never completes without a time.
+async fn wait_until(time: Option<Instant>) {
+    match time {
+        Some(time) => sleep_until(time).await,
+        None => pending().await,
+    }
 }
