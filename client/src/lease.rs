@@ -17,17 +17,22 @@ impl Client {
     pub async fn grant_lease(&self, ttl: Duration) -> Result<i64, Error> {
         let id = rand::random_range(1..i64::MAX);
         // If the lease exists, an earlier attempt of this call granted it.
-        self.grant_lease_with_id(id, ttl).await.map(|_| id)
+        self.grant(id, ttl, Repeat::Yes).await.map(|_| id)
     }
 
-    /// Grants a lease with this positive ID. Returns `false` if it exists, even if a retry of this call created it.
+    /// Grants a lease with this positive ID. Returns `false` if it exists. On etcd, that includes a lease that an
+    /// earlier attempt of this call has granted.
     ///
     /// # Errors
     /// Fails if the request fails.
     pub async fn grant_lease_with_id(&self, id: i64, ttl: Duration) -> Result<bool, Error> {
+        self.grant(id, ttl, Repeat::YesWithKey).await
+    }
+
+    async fn grant(&self, id: i64, ttl: Duration, repeat: Repeat) -> Result<bool, Error> {
         let ttl = i64::try_from(ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
         let request = pb::LeaseGrantRequest { ttl, id };
-        match self.call::<_, pb::LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", Repeat::Yes, request).await {
+        match self.call::<_, pb::LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", repeat, request).await {
             Err(Error::Refused { text, .. }) if text == "etcdserver: lease already exists" => Ok(false),
             granted => granted.map(|_| true),
         }

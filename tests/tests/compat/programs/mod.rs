@@ -2,6 +2,7 @@
 
 mod deployments;
 mod follow;
+mod lost_responses;
 mod restarts;
 mod signals;
 mod web_servers;
