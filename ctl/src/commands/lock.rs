@@ -22,6 +22,7 @@ use super::{
     readiness::Readiness,
     session::{Holder, Holding, Stop},
     standby::outlast_outage,
+    systemd_watchdog,
 };
 use crate::{
     cli::{Globals, Lock, Probing, ServiceInstance},
@@ -178,6 +179,7 @@ async fn hold(
         command.env("ETCD_LOCK_KEY", OsStr::from_bytes(guard.key()));
         command.env("ETCD_LOCK_REV", guard.revision().to_string());
         command.env("CONCLAVE_LOCK_TOKEN", guard.token().to_string());
+        systemd_watchdog::hand_over(command);
         if args.supervision.is_nested {
             nested::mark(command, args.pass_quit, proof_file);
         }
@@ -188,6 +190,7 @@ async fn hold(
         check.failure().await
     };
     let holding = Holding::Lock(&guard);
-    let ended = program::supervise(holder, &name, &holding, words, args.supervision, prepare, check_failed).await?;
-    program::exit_like(ended)
+    let ended = program::supervise(holder, &name, &holding, words, args.supervision, prepare, check_failed).await;
+    systemd_watchdog::take_back();
+    program::exit_like(ended?)
 }

@@ -49,6 +49,7 @@ mod run_marker;
 mod service;
 mod session;
 mod standby;
+mod systemd_watchdog;
 mod user;
 mod zookeeper;
 
@@ -101,6 +102,9 @@ const API_VERSION: &str = "3.7";
 const ZERO_BYTE: &[u8] = b"\0";
 
 pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
+    if matches!(cli.command, Command::Lock(_) | Command::Service(_) | Command::Recipe(_) | Command::Follow(_)) {
+        systemd_watchdog::keep_answering();
+    }
     discover(&mut cli.globals).await?;
     let globals = &cli.globals;
     match cli.command {

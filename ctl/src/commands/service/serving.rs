@@ -23,7 +23,7 @@ use tokio::{
 use super::listing::Listing;
 use crate::{
     cli::ServiceInstance,
-    commands::{nested, program, program_check::ProgramCheck, readiness::InstanceReadiness},
+    commands::{nested, program, program_check::ProgramCheck, readiness::InstanceReadiness, systemd_watchdog},
     failure::Failure,
     print::{notice, notices, warn},
     supervisor::{Event, Running, Stop},
@@ -48,7 +48,8 @@ pub(super) async fn run(
     let readiness = InstanceReadiness::new(args.ready_url.as_ref()).await?;
     let mut last_calls = nested::last_calls()?;
     notices::write_in_background()?;
-    let mut running = program::start(&options.words, options.supervision, /* deadline */ None, hide_systemd)?;
+    let mut running =
+        program::start(&options.words, options.supervision, /* deadline */ None, prepare_for_systemd)?;
     signals.receive_ignored()?;
     // If the cluster refuses the instance, there must be a program to stop.
     running.tree.started().await;
@@ -72,6 +73,7 @@ pub(super) async fn run(
     readiness.fail();
     if let Some(Event::Ended(Ok(status))) = &event {
         absence.exited(*status);
+        systemd_watchdog::take_back();
     }
     let stop = async {
         let leave = async {
@@ -87,6 +89,7 @@ pub(super) async fn run(
             _ = last_calls.recv() => true,
         };
         let ended = finish(&mut running, &mut signals, event, is_urgent, &mut last_calls).await;
+        systemd_watchdog::take_back();
         if is_urgent {
             listing.withdraw().await;
         }
@@ -105,7 +108,8 @@ pub(super) async fn run(
 
 /// Keeps the program from telling systemd that it is ready before it is listed. One that must answer systemd's watchdog
 /// still needs the socket.
-fn hide_systemd(command: &mut Command) {
+fn prepare_for_systemd(command: &mut Command) {
+    systemd_watchdog::hand_over(command);
     if env::var_os("WATCHDOG_USEC").is_none() {
         command.env_remove(systemd::SOCKET_VARIABLE);
     }

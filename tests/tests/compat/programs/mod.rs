@@ -5,6 +5,7 @@ mod follow;
 mod lost_responses;
 mod restarts;
 mod signals;
+mod systemd_watchdog;
 mod web_servers;
 
 use std::{
