@@ -16,7 +16,7 @@
 #   scripts/setup.sh sanitize the source of Rust's standard library, which is built again with the sanitizers
 #   scripts/setup.sh chaos    ip, iptables, strace and libfaketime, for bad networks, disks and clocks (only root can use them)
 #   scripts/setup.sh power    strace, and for root also mkfs.ext4 and xfsprogs, for slow and failing disks
-#   scripts/setup.sh programs nginx, tini, gunicorn and GnuPG, which tests run under a lock
+#   scripts/setup.sh programs nginx, tini, gunicorn and GnuPG, which tests run under a lock, and strace
 #   scripts/setup.sh keyring  the keys that sign Debian's packages of older etcd versions
 #   scripts/setup.sh lab      containerd and what a node of Kubernetes needs besides (only root can use them)
 #   scripts/setup.sh helm     helm, for the charts
@@ -285,6 +285,7 @@ setup_programs() {
   has tini || apt_install tini tini
   has gunicorn || apt_install gunicorn gunicorn
   has gpg && has gpg-agent || apt_install GnuPG gpg gpg-agent
+  has strace || apt_install strace strace
 }
 
 setup_actionlint() {

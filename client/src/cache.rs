@@ -55,6 +55,8 @@ struct Shared {
     client: Client,
     keys: Keys,
     max_bytes: usize,
+    /// The cluster that has answered the first read.
+    cluster_id: u64,
     /// Whether the cache stops when its watch is interrupted, instead of resuming it.
     stops_on_disconnect: bool,
     data: Mutex<CachedData>,
@@ -113,10 +115,11 @@ impl CachedData {
         for event in changes.events {
             let is_put = event.r#type() == EventType::Put;
             let Some(kv) = event.kv else { continue };
-            let key = kv.key.clone();
+            // The key and value are slices of the response, and would keep all of it in memory.
+            let key = Bytes::copy_from_slice(&kv.key);
+            let kv = KeyValue { key: key.clone(), value: Bytes::copy_from_slice(&kv.value), ..kv };
             self.writes = self.writes.wrapping_add(1);
-            // A clone would keep the whole response in memory.
-            self.recent.push_back(Bytes::copy_from_slice(&key));
+            self.recent.push_back(key.clone());
 
             let added = if is_put { size(&kv) } else { 0 };
             let former = if is_put { self.kvs.insert(key, kv) } else { self.kvs.remove(&key) };
@@ -152,13 +155,14 @@ impl Cache {
         options: CacheOptions,
         stops_on_disconnect: bool,
     ) -> Result<Self, Error> {
-        let listing = client.list_within(&keys, options.max_bytes).await?;
+        let (listing, cluster_id) = client.list_with_cluster_id(&keys, options.max_bytes).await?;
         let mut data = CachedData::default();
         data.replace(listing);
         let shared = Arc::new(Shared {
             client: client.clone(),
             keys,
             max_bytes: options.max_bytes,
+            cluster_id,
             stops_on_disconnect,
             data: Mutex::new(data),
             changed: watch::Sender::new(()),
@@ -293,6 +297,10 @@ pub struct CacheUpdate {
     /// Whether `entries` has all keys, so that every other key is deleted.
     pub is_complete: bool,
     pub revision: i64,
+    /// The lowest create revision in `entries`, or `i64::MAX` if they have no value.
+    pub oldest_creation: i64,
+    /// The cluster that the cache was filled from.
+    pub cluster_id: u64,
 }
 
 debug_fields!(ChangeListener { cache: cache });
@@ -306,12 +314,17 @@ impl ChangeListener {
         let written = self.position.replace(data.position()).and_then(|position| data.written_since(position));
 
         let is_complete = written.is_none();
-        let entry = |key: &Bytes| (key.clone(), data.kvs.get(key).map(|kv| kv.value.clone()));
+        let mut oldest_creation = i64::MAX;
+        let entry = |key: &Bytes| {
+            let kv = data.kvs.get(key).inspect(|kv| oldest_creation = oldest_creation.min(kv.create_revision));
+            (key.clone(), kv.map(|kv| kv.value.clone()))
+        };
         let entries = match written {
             Some(keys) => keys.map(entry).collect(),
             None => data.kvs.keys().map(entry).collect(),
         };
-        CacheUpdate { entries, is_complete, revision: data.revision }
+        let cluster_id = self.cache.shared.cluster_id;
+        CacheUpdate { entries, is_complete, revision: data.revision, oldest_creation, cluster_id }
     }
 
     /// Waits until a key has changed since the previous call.
@@ -440,5 +453,15 @@ mod tests {
         assert_eq!((data.revision, data.generation), (9, 7), "progress alone keeps the generation");
         data.replace(Listing { kvs: Vec::new(), revision: 8 });
         assert_eq!((data.kvs.len(), data.revision), (0, 8), "the copy follows a restored cluster");
+    }
+
+    #[test]
+    fn an_entry_does_not_keep_its_response_in_memory() {
+        let response = Bytes::from(b"key, value and other events".to_vec());
+        let kv = KeyValue { key: response.slice(..3), value: response.slice(5..10), ..Default::default() };
+        let mut data = CachedData::default();
+        data.apply(Changes { events: vec![Event { kv: Some(kv), ..Default::default() }], revision: 2 });
+        assert_eq!(data.kvs[&b"key"[..]].value, "value");
+        assert!(response.is_unique());
     }
 }

@@ -94,6 +94,11 @@ impl Client {
 
     /// Like `list`, but fails if the result exceeds `max_bytes`.
     pub(crate) async fn list_within(&self, keys: &Keys, max_bytes: usize) -> Result<Listing, Error> {
+        self.list_with_cluster_id(keys, max_bytes).await.map(|(listing, _)| listing)
+    }
+
+    /// Like [`Self::list_within`], but also returns the ID of the cluster that has answered.
+    pub(crate) async fn list_with_cluster_id(&self, keys: &Keys, max_bytes: usize) -> Result<(Listing, u64), Error> {
         let mut listing = Listing::default();
         let mut bytes = 0;
         let mut request =
@@ -104,17 +109,15 @@ impl Client {
             if bytes > max_bytes {
                 return Err(Error::TooLarge { max_bytes });
             }
+            let header = page.header.unwrap_or_default();
             if listing.revision == 0 {
                 // Later pages are read at the revision of the first.
-                listing.revision = page.header.unwrap_or_default().revision;
+                listing.revision = header.revision;
                 request.revision = listing.revision;
             }
             listing.kvs.extend(page.kvs);
 
-            if !page.more {
-                return Ok(listing);
-            }
-            let Some(last) = listing.kvs.last() else { return Ok(listing) };
+            let Some(last) = listing.kvs.last().filter(|_| page.more) else { return Ok((listing, header.cluster_id)) };
             // Appending a zero byte gives the next possible key.
             request.key = last.key.iter().copied().chain([0]).collect();
         }

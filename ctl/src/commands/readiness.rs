@@ -24,7 +24,10 @@ pub(super) fn tell_systemd() {
 }
 
 /// Serves `--ready-url` in the background. `state` returns whether the probe passes, and its text.
-async fn serve(url: &Url, state: impl Fn() -> (bool, &'static str) + Clone + Send + 'static) -> Result<(), Failure> {
+pub(super) async fn serve(
+    url: &Url,
+    state: impl Fn() -> (bool, &'static str) + Clone + Send + 'static,
+) -> Result<(), Failure> {
     let listener = status_port::bind(&url.host, url.port)
         .await
         .map_err(|error| Failure::new(code::ERROR, format!("cannot listen on {url} (--ready-url): {error}")))?;

@@ -18,6 +18,7 @@ use crate::{
     cli::{Globals, Watch, WatchLine, read_line},
     failure::{Failure, code},
     print::quote,
+    supervisor::keep_reaping_orphans,
 };
 
 /// Capacity of the input queue. A script blocks when it is full.
@@ -25,6 +26,7 @@ const QUEUED_COMMANDS: usize = 16;
 
 pub(super) async fn run(globals: &Globals, args: Watch) -> Result<(), Failure> {
     let environment = Environment::read()?;
+    keep_reaping_orphans()?;
     if args.interactive {
         let invocation = Invocation::new(globals)?;
         let (commands, queue) = mpsc::channel(QUEUED_COMMANDS);

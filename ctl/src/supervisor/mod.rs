@@ -17,6 +17,7 @@
 mod deadline;
 mod descendants;
 mod leftovers;
+mod orphans;
 mod processes;
 mod running;
 mod signals;
@@ -34,11 +35,12 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use orphans::keep_reaping_orphans;
 use processes::Process;
 pub(crate) use running::{Event, Running};
 use rustix::{
     fs::{MemfdFlags, memfd_create},
-    process::{Pid, Signal, WaitOptions, getpid, set_child_subreaper, waitpid},
+    process::{Pid, Signal, getpid, set_child_subreaper},
 };
 pub(crate) use signals::Stop;
 use tokio::{
@@ -69,8 +71,16 @@ pub(crate) fn run_until(
     deadline: Option<Instant>,
     prepare: impl FnOnce(&mut Command),
 ) -> io::Result<Output> {
+    // Holding the list from before the start keeps the reaper from taking a watchdog that exits at once.
+    let mut awaited = orphans::awaited_children();
     let (watchdog, report) = spawn_watchdog(watchdog::WAIT_FOR_PROGRAM, words, deadline, prepare)?;
-    let output = watchdog.wait_with_output()?;
+    let pid = Pid::from_child(&watchdog);
+    awaited.push(pid);
+    drop(awaited);
+
+    let output = watchdog.wait_with_output();
+    orphans::awaited_children().retain(|other| *other != pid);
+    let output = output?;
     Ok(Output { status: exit_status(output.status, &report)?, ..output })
 }
 
@@ -247,12 +257,7 @@ impl Tree {
 
     /// As a container's first process, this one adopts orphans from outside the tree. Reaps those that have exited.
     fn reap_as_init(&self) {
-        if getpid().is_init() {
-            let children = descendants::children(getpid()).into_iter().filter_map(|child| Pid::from_raw(child.pid));
-            for orphan in children.filter(|child| *child != Pid::from_child(&self.watchdog)) {
-                let _ = waitpid(Some(orphan), WaitOptions::NOHANG);
-            }
-        }
+        orphans::reap(Some(Pid::from_child(&self.watchdog)));
     }
 
     /// Kills the tree and waits until it is empty.

@@ -59,7 +59,8 @@ impl ChangeStream {
             Ok(Some(response)) if !response.canceled => {
                 for kv in response.events.into_iter().filter_map(|event| event.kv) {
                     tally.revision = tally.revision.max(kv.mod_revision);
-                    tally.add(kv.key);
+                    // The key is a slice of the response, and would keep its values in memory.
+                    tally.add(Bytes::copy_from_slice(&kv.key));
                 }
                 true
             }

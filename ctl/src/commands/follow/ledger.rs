@@ -1,11 +1,12 @@
-//! Remembers across restarts which files and directories `follow` has created.
+//! Remembers across restarts which files and directories belong to `follow`.
 //!
 //! The ledger is a file of records that each end in a zero byte: `=PREFIX` names the prefix, `+NAME` *claims* a name,
-//! and `-NAME` releases it. A directory's name ends in `/`. Records are appended, so one change costs the same in any
-//! directory.
+//! and `-NAME` releases it. A directory's name ends in `/`. `@CLUSTER REVISION` gives the [`Origin`] of the files, and `@`
+//! alone says that it is unknown. Other records are ignored, as `@` is by 0.7.0. Records are appended, so one change costs
+//! the same in any directory.
 //!
-//! A name is claimed before its file appears, and released after that is gone. A kill can therefore leave a claim
-//! without a file, but never a file without a claim.
+//! A name is claimed before its file appears, and released after that is gone. A kill or a power failure can therefore
+//! leave a claim without a file, but never a file without a claim.
 
 use std::{
     collections::BTreeSet,
@@ -26,11 +27,31 @@ const NEW_FILE: &str = "ledger.new";
 /// The file is rewritten when it has this many records more than twice its claims.
 const SPARE_RECORDS: usize = 1_000;
 
+/// The state of the cluster from which files were written.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Origin {
+    pub(super) cluster_id: u64,
+    pub(super) revision: i64,
+}
+
+impl Origin {
+    fn parse(text: &[u8]) -> Option<Self> {
+        let (cluster_id, revision) = str::from_utf8(text).ok()?.split_once(' ')?;
+        Some(Self { cluster_id: cluster_id.parse().ok()?, revision: revision.parse().ok()? })
+    }
+
+    fn text(origin: Option<Self>) -> String {
+        origin.map(|Self { cluster_id, revision }| format!("{cluster_id} {revision}")).unwrap_or_default()
+    }
+}
+
 pub(super) struct Ledger {
     file: File,
     records: usize,
     prefix: Bytes,
     pub(super) claims: BTreeSet<Bytes>,
+    /// `None` after an empty prefix, and in a ledger of 0.7.0.
+    pub(super) origin: Option<Origin>,
 }
 
 /// Opens or creates a private file in `directory`.
@@ -48,7 +69,7 @@ impl Ledger {
         text.truncate(text.iter().rposition(|byte| *byte == 0).map_or(0, |last| last + 1));
         file.set_len(text.len() as u64)?;
 
-        let mut ledger = Self { file, records: 0, prefix: Bytes::new(), claims: BTreeSet::new() };
+        let mut ledger = Self { file, records: 0, prefix: Bytes::new(), claims: BTreeSet::new(), origin: None };
         for record in text.split(|byte| *byte == 0) {
             ledger.replay(record);
         }
@@ -71,6 +92,7 @@ impl Ledger {
                 self.claims.insert(Bytes::copy_from_slice(name));
             }
             [b'-', name @ ..] => drop(self.claims.remove(name)),
+            [b'@', origin @ ..] => self.origin = Origin::parse(origin),
             _ => {}
         }
     }
@@ -85,8 +107,18 @@ impl Ledger {
         self.file.sync_data()
     }
 
-    pub(super) fn release(&mut self, name: &[u8]) -> io::Result<()> {
-        if self.claims.contains(name) { self.append(b'-', [name]) } else { Ok(()) }
+    pub(super) fn release<'a>(&mut self, names: impl IntoIterator<Item = &'a [u8]>) -> io::Result<()> {
+        let claimed: Vec<_> = names.into_iter().filter(|name| self.claims.contains(*name)).collect();
+        self.append(b'-', claimed)
+    }
+
+    /// With `is_durable`, returns once the change would survive a power failure.
+    pub(super) fn set_origin(&mut self, origin: Option<Origin>, is_durable: bool) -> io::Result<()> {
+        if origin == self.origin {
+            return Ok(());
+        }
+        self.append(b'@', [Origin::text(origin).as_bytes()])?;
+        if is_durable { self.file.sync_data() } else { Ok(()) }
     }
 
     fn append<'a>(&mut self, kind: u8, names: impl IntoIterator<Item = &'a [u8]>) -> io::Result<()> {
@@ -103,6 +135,7 @@ impl Ledger {
         }
         let mut file = open_private(state, NEW_FILE, OFlags::WRONLY | OFlags::APPEND | OFlags::TRUNC)?;
         file.write_all(&encode(b'=', [&self.prefix[..]]))?;
+        file.write_all(&encode(b'@', [Origin::text(self.origin).as_bytes()]))?;
         file.write_all(&encode(b'+', self.claims.iter().map(|name| &name[..])))?;
         file.sync_data()?;
         renameat(state, NEW_FILE, state, FILE)?;
@@ -111,6 +144,6 @@ impl Ledger {
     }
 }
 
-fn encode<'a>(kind: u8, names: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
+pub(super) fn encode<'a>(kind: u8, names: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     names.into_iter().flat_map(|name| [&[kind], name, &[0]].concat()).collect()
 }

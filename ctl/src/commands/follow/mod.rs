@@ -1,16 +1,24 @@
 //! `follow`: keeps a directory equal to a prefix, and runs a command after each batch of changes.
 //!
-//! `source` delivers the keys, and `wanted` turns them into file names. `directory` writes the files, and `ledger`
-//! remembers which are its own. `reload` runs the command. One loop drives them all, so only one acts at a time.
-//! `state` makes that loop's decisions, and `report` tells the user about them.
+//! | Module | Job |
+//! |---|---|
+//! | `source`, `wanted` | Deliver the keys; turn them into batches of file names |
+//! | `state`, `report` | Make the decisions of the loop below; tell the user about them |
+//! | `files`, `directory`, `ledger` | Write and check a batch; change the directory; remember which files are its own |
+//! | `reload`, `command` | Decide when the command is due; run it or the check |
+//!
+//! One loop drives them all, so only one acts at a time.
 //!
 //! *Invariants*
 //!
-//! - The command runs only when all files are of one revision, and none changes until it has ended.
+//! - The command runs only when all files are of one revision and have passed the check, and none changes until it has
+//!   ended.
 //! - The command runs after every start, so a kill cannot lose a run.
 //! - Once it has started, only a signal ends `follow`, unless `--once` is given.
 
+mod command;
 mod directory;
+mod files;
 mod ledger;
 mod reload;
 mod report;
@@ -18,99 +26,105 @@ mod source;
 mod state;
 mod wanted;
 
-use std::{collections::BTreeMap, future::pending, io};
+use std::future::pending;
 
 use bytes::Bytes;
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep_until},
-};
+use tokio::time::{Instant, sleep_until};
 
-use super::{Invocation, bytes, program::check_executable};
+use super::{Invocation, bytes};
 use crate::{
     cli::{Follow, Globals},
     client::Config,
-    failure::{Failure, code},
+    failure::Failure,
     print::{notices, quote, shell_word},
-    supervisor::Stop,
+    supervisor::{Stop, keep_reaping_orphans},
 };
-use directory::{Directory, Outcome};
+use command::UserCommand;
+use directory::{Directory, Settings};
+use files::Files;
 use reload::Reload;
 use report::{Problem, Report};
 use source::Source;
 use state::{Action, Cause, State, Trigger};
-use wanted::{Batch, Wanted};
+use wanted::Wanted;
 
 pub(super) async fn run(globals: &Globals, args: Follow) -> Result<(), Failure> {
-    let prefix = bytes(args.prefix.clone());
+    let prefix = bytes(args.prefix);
     if !prefix.ends_with(b"/") {
         let hint = format!("Use {}.", shell_word(&[&prefix[..], b"/"].concat()));
         return Err(Failure::bad_args(format!("the prefix {} does not end in /", quote(&prefix))).hint(hint));
     }
-    if !args.command.is_empty() {
-        check_executable(&args.command)?;
-    }
+    let command = UserCommand::new(&args.command, args.timeout)?;
+    let check = args.check.map(|script| UserCommand::check(&script, args.timeout)).transpose()?;
     let mut config = Invocation::new(globals)?.config;
     config.is_long_running = true;
 
     // A unit's reload may send SIGHUP, which must not end this command.
     let mut stop = Stop::for_command(/* has_program */ true)?;
     notices::write_in_background()?;
-    let directory = args.dir.as_ref().map(|path| Directory::open(path, args.mode, &prefix)).transpose();
+    keep_reaping_orphans()?;
+    let settings = args.dir.map(|path| Settings {
+        path,
+        prefix: prefix.clone(),
+        mode: args.mode,
+        owner: args.owner,
+        has_check: check.is_some(),
+        is_once: args.once,
+    });
     let mut follower = Follower {
-        directory: directory.map_err(|error| cannot_write(&args, &error))?,
-        wanted: Wanted::new(prefix.clone(), args.dir.is_some()),
-        reload: Reload::new(args.command.clone(), args.timeout),
-        skipped: BTreeMap::new(),
+        wanted: Wanted::new(prefix.clone(), settings.is_some()),
+        files: settings.map(|settings| Files::open(settings, check)).transpose()?,
+        reload: Reload::new(command),
         state: State::default(),
         report: Report::new(prefix.clone()),
+        allows_empty: args.allow_empty,
         prefix,
-        args,
     };
 
-    if !follower.args.once {
-        follower.follow(config, &mut stop).await;
-        return Ok(());
+    if args.once {
+        return follower.once(&config, &mut stop).await;
     }
-    tokio::select! {
-        outcome = follower.once(&config) => outcome,
-        signal = stop.next_request() => Err(Failure::signalled(signal.as_raw())),
+    if let Some(url) = &args.ready_url {
+        follower.report.serve_probe(url).await?;
     }
+    follower.follow(config, &mut stop).await;
+    Ok(())
 }
 
 struct Follower {
-    args: Follow,
     prefix: Bytes,
+    allows_empty: bool,
     wanted: Wanted,
-    /// `None` without `--dir`, and after an error. Opening it again recovers as a restart does.
-    directory: Option<Directory>,
+    /// `None` without `--dir`.
+    files: Option<Files>,
     reload: Reload,
-    /// The names that were reported as skipped, with the reason.
-    skipped: BTreeMap<Bytes, String>,
     state: State,
     report: Report,
 }
 
 impl Follower {
-    async fn once(&mut self, config: &Config) -> Result<(), Failure> {
-        let mut changes = source::subscribe(&config.connect().await?, &self.prefix).await?;
-        self.wanted.update(changes.take_update());
-        self.write_files().await.map_err(|problem| problem.failure)?;
+    async fn once(&mut self, config: &Config, stop: &mut Stop) -> Result<(), Failure> {
+        let read = async { Ok(source::subscribe(&config.connect().await?, &self.prefix).await?.take_update()) };
+        let update = unless_stopped(stop, read).await?;
+        self.wanted.update(update);
+
+        self.write_files(stop).await.map_err(|problem| problem.failure)?;
         self.report.current(self.wanted.revision);
-        self.reload.run(self.wanted.revision, self.directory.as_ref()).await
+        unless_stopped(stop, self.reload.run(self.wanted.revision, directory(self.files.as_ref()))).await
     }
 
-    /// Returns when a signal asks to stop. A batch of files is finished first.
+    /// Returns when a signal asks to stop. A batch of files is finished first, or taken back if it is being checked.
     async fn follow(&mut self, config: Config, stop: &mut Stop) {
-        let mut source = Source::new(config, self.prefix.clone());
+        let mut source = Source::new(config, self.prefix.clone(), self.report.is_source_failing.clone());
         loop {
+            self.publish_readiness();
             let reload_at = self.state.revision().and(self.reload.due());
             let action = tokio::select! {
                 biased;
                 () = stop.requested() => return,
                 update = source.next() => {
-                    self.wanted.update(update);
-                    self.state.on_update(Instant::now())
+                    let has_changed = self.wanted.update(update);
+                    self.state.on_update(has_changed, Instant::now())
                 }
                 () = wait_until(self.state.timer()) => {
                     self.wanted.mark_all();
@@ -118,92 +132,75 @@ impl Follower {
                 }
                 () = wait_until(reload_at) => Action::Wait,
             };
+
             if let Action::Write(trigger) = action {
-                self.catch_up(trigger).await;
+                let began = Instant::now();
+                match self.write_files(stop).await {
+                    Ok(has_changed) => self.on_written(trigger, has_changed, began),
+                    Err(problem) if problem.failure.signal.is_some() => return,
+                    Err(problem) => self.on_problem(trigger, &problem),
+                }
+                self.publish_readiness();
             }
 
             let is_due = self.reload.due().is_some_and(|at| at <= Instant::now());
             if let Some(revision) = self.state.revision().filter(|_| is_due) {
                 tokio::select! {
-                    () = self.reload.run_and_reschedule(revision, self.directory.as_ref()) => {}
+                    () = self.reload.run_and_reschedule(revision, directory(self.files.as_ref())) => {}
                     () = stop.requested() => return,
                 }
             }
         }
     }
 
-    /// Writes the files, and moves to the resulting state.
-    async fn catch_up(&mut self, trigger: Trigger) {
-        let began = Instant::now();
-        match self.write_files().await {
-            Ok(has_changed) => {
-                self.state.on_written(trigger, self.wanted.revision, has_changed, began..Instant::now());
-                // This precedes the command, which may wait for a unit that starts only after this one.
-                self.report.current(self.wanted.revision);
-                if has_changed {
-                    self.reload.request();
-                }
-            }
-            Err(Problem { cause, failure }) => {
-                self.state.on_problem(cause, Instant::now());
-                self.report.problem(&failure);
-                self.wanted.mark_all();
-                if cause == Cause::Directory {
-                    // Some files may have changed.
-                    self.reload.request();
-                }
-            }
-        }
-    }
-
     /// Brings the files to the wanted revision, and returns whether any changed.
-    async fn write_files(&mut self) -> Result<bool, Problem> {
-        if self.wanted.is_empty() && !self.args.allow_empty {
+    async fn write_files(&mut self, stop: &mut Stop) -> Result<bool, Problem> {
+        if self.wanted.is_empty() && !self.allows_empty {
+            if let Some(files) = &mut self.files {
+                files.record_empty_prefix().await;
+            }
             return Err(Problem::empty_prefix(&self.prefix));
         }
-        if self.args.dir.is_none() {
-            return Ok(self.wanted.take_has_changed());
+        match &mut self.files {
+            Some(files) => files.write(self.wanted.take_batch(), stop).await,
+            None => Ok(self.wanted.take_has_changed()),
         }
-
-        let batch = self.wanted.take_batch();
-        let written = self.write_batch(batch).await;
-        written.map_err(|error| Problem { cause: Cause::Directory, failure: cannot_write(&self.args, &error) })
     }
 
-    async fn write_batch(&mut self, batch: Batch) -> io::Result<bool> {
-        let directory = self.directory.take();
-        let (path, mode, prefix) = (self.args.dir.clone().unwrap_or_default(), self.args.mode, self.prefix.clone());
-        // On another thread, so that the cache keeps up and the next batch has all that arrives meanwhile.
-        let write = move || {
-            let mut directory = directory.map_or_else(|| Directory::open(&path, mode, &prefix), Ok)?;
-            directory.apply(&batch).map(|outcome| (directory, batch, outcome))
-        };
-        let (directory, batch, Outcome { has_changed, mut skipped, is_blocked }) = spawn_blocking(write).await??;
-        self.directory = Some(directory);
+    fn on_written(&mut self, trigger: Trigger, has_changed: bool, began: Instant) {
+        self.state.on_written(trigger, self.wanted.revision, has_changed, began..Instant::now());
+        // This precedes the command, which may wait for a unit that starts only after this one.
+        self.report.current(self.wanted.revision);
+        if has_changed {
+            self.reload.request();
+        }
+    }
 
-        skipped.extend(batch.shadowed);
-        for (name, reason) in skipped.iter().filter(|(name, reason)| self.skipped.get(*name) != Some(*reason)) {
-            wanted::report_skipped(&self.prefix, name, reason);
+    fn on_problem(&mut self, trigger: Trigger, problem: &Problem) {
+        self.state.on_problem(trigger, problem.cause, Instant::now());
+        self.report.problem(&problem.failure);
+        self.wanted.mark_all();
+        if problem.cause == Cause::Directory {
+            // Some files may have changed.
+            self.reload.request();
         }
-        if batch.is_complete {
-            self.skipped.clear();
-        }
-        for name in batch.files.keys() {
-            self.skipped.remove(name);
-        }
-        self.skipped.extend(skipped);
-        if is_blocked && self.args.once {
-            return Err(io::Error::other(
-                "not every key's file is current; move away what blocks the skipped keys, or use an empty directory",
-            ));
-        }
-        Ok(has_changed)
+    }
+
+    fn publish_readiness(&self) {
+        self.report.readiness.send_replace(self.state.readiness(self.reload.has_failed));
     }
 }
 
-fn cannot_write(args: &Follow, error: &io::Error) -> Failure {
-    let path = args.dir.as_deref().map(|path| quote(path.as_os_str().as_encoded_bytes())).unwrap_or_default();
-    Failure::new(code::ERROR, format!("cannot update the directory {path}: {error}"))
+fn directory(files: Option<&Files>) -> Option<&Directory> {
+    files?.directory.as_ref()
+}
+
+async fn unless_stopped<T>(stop: &mut Stop, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    tokio::select! {
+        biased;
+        signal = stop.next_request() => Err(Failure::signalled(signal.as_raw())),
+        outcome = work => outcome,
+    }
 }
 
 /// Never completes without a time.

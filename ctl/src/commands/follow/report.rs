@@ -1,10 +1,12 @@
-//! Tells the log and systemd whether the files are current. A lasting problem is logged once.
+//! Tells the log, systemd and the probe of `--ready-url` whether the files are current. A lasting problem is logged once.
 
 use bytes::Bytes;
+use conclave_net::url::Url;
+use tokio::sync::watch;
 
-use super::state::Cause;
+use super::state::{Cause, State};
 use crate::{
-    commands::readiness::tell_systemd,
+    commands::readiness::{self, tell_systemd},
     failure::{Failure, code},
     print::{notice, quote, warn},
 };
@@ -20,7 +22,7 @@ impl Problem {
         let text = format!(
             "the prefix {} is empty or has no usable key; no file is removed and no command runs without \
              --allow-empty. After a mistaken delete, undo it before you put any key: once the prefix has a key, \
-             the files of all missing keys are removed",
+             the files of all missing keys are removed, and only an archive of them stays",
             quote(prefix)
         );
         Self { cause: Cause::EmptyPrefix, failure: Failure::new(code::ERROR, text) }
@@ -32,11 +34,27 @@ pub(super) struct Report {
     has_been_current: bool,
     /// The text of the last warning, until the files are current again.
     problem: Option<String>,
+    /// The probe's answer, unless the source fails.
+    pub(super) readiness: watch::Sender<(bool, &'static str)>,
+    pub(super) is_source_failing: watch::Sender<bool>,
 }
 
 impl Report {
     pub(super) fn new(prefix: Bytes) -> Self {
-        Self { prefix, has_been_current: false, problem: None }
+        Self {
+            prefix,
+            has_been_current: false,
+            problem: None,
+            readiness: watch::Sender::new(State::default().readiness(/* has_command_failed */ false)),
+            is_source_failing: watch::Sender::new(false),
+        }
+    }
+
+    pub(super) async fn serve_probe(&self, url: &Url) -> Result<(), Failure> {
+        let (answer, is_source_failing) = (self.readiness.subscribe(), self.is_source_failing.subscribe());
+        let state =
+            move || if *is_source_failing.borrow() { (false, "the prefix cannot be read") } else { *answer.borrow() };
+        readiness::serve(url, state).await
     }
 
     pub(super) fn current(&mut self, revision: i64) {

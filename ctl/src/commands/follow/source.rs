@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use conclave_client::{Backoff, Cache, CacheOptions, CacheUpdate, ChangeListener, Client, Error, Keys};
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{mpsc, oneshot, watch},
     task::spawn_local,
     time::{Instant, sleep},
 };
@@ -24,6 +24,8 @@ const MAX_BYTES: usize = 1 << 30;
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause between two reads that show whether the cluster still answers.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause after a prefix was too large. Each attempt downloads [`MAX_BYTES`].
+const TOO_LARGE_PAUSE: Duration = Duration::from_secs(60);
 
 /// Reads the prefix and starts to watch it.
 pub(super) async fn subscribe(client: &Client, prefix: &Bytes) -> Result<ChangeListener, Error> {
@@ -40,10 +42,11 @@ pub(super) struct Source {
 }
 
 impl Source {
-    pub(super) fn new(config: Config, prefix: Bytes) -> Self {
+    /// `is_failing` tells whether the prefix cannot be read at present.
+    pub(super) fn new(config: Config, prefix: Bytes, is_failing: watch::Sender<bool>) -> Self {
         let (sender, subscriptions) = mpsc::channel(1);
         // In a task, an attempt cannot time out merely because the command is running.
-        spawn_local(keep_subscribed(config, prefix, sender));
+        spawn_local(keep_subscribed(config, prefix, sender, is_failing));
         Self { current: None, subscriptions }
     }
 
@@ -69,13 +72,19 @@ impl Source {
     }
 }
 
-async fn keep_subscribed(config: Config, prefix: Bytes, subscriptions: mpsc::Sender<Subscription>) {
+async fn keep_subscribed(
+    config: Config,
+    prefix: Bytes,
+    subscriptions: mpsc::Sender<Subscription>,
+    is_failing: watch::Sender<bool>,
+) {
     let mut kept = None;
     let mut backoff = Backoff::default();
     let mut reported: Option<(String, Instant)> = None;
     loop {
         let error = match attempt(&config, kept.take(), &prefix).await {
             Ok((client, changes)) => {
+                is_failing.send_replace(false);
                 if reported.take().is_some() {
                     notice(format_args!("{} can be read again", quote(&prefix)));
                 }
@@ -94,7 +103,9 @@ async fn keep_subscribed(config: Config, prefix: Bytes, subscriptions: mpsc::Sen
             Err(error) => Some(error),
         };
 
+        let is_too_large = matches!(error, Some(Error::TooLarge { .. }));
         if let Some(error) = error {
+            is_failing.send_replace(true);
             // The text of an outage varies with the member that was tried last.
             let kind = if error.is_transient() { String::new() } else { error.to_string() };
             if reported.as_ref().is_none_or(|(last, at)| *last != kind || at.elapsed() >= REMINDER_INTERVAL) {
@@ -108,7 +119,7 @@ async fn keep_subscribed(config: Config, prefix: Bytes, subscriptions: mpsc::Sen
                 reported = Some((kind, Instant::now()));
             }
         }
-        backoff.wait().await;
+        if is_too_large { sleep(TOO_LARGE_PAUSE).await } else { backoff.wait().await }
     }
 }
 

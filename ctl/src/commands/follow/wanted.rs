@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use conclave_client::CacheUpdate;
 
-use super::directory::STATE_DIRECTORY;
+use super::{directory::STATE_DIRECTORIES, ledger::Origin};
 use crate::print::{quote, warn};
 
 /// The limit of Linux's file systems.
@@ -27,6 +27,18 @@ pub(super) struct Batch {
     pub(super) is_complete: bool,
     /// The names that need a directory where another key is a file, with the reason to report.
     pub(super) shadowed: BTreeMap<Bytes, String>,
+    pub(super) origin: Origin,
+    /// The prefix has had a key at every revision since this one.
+    in_use_since: i64,
+}
+
+impl Batch {
+    /// Whether the keys have developed from those at `earlier`, without an empty prefix in between. Otherwise, the files
+    /// of that time may be the only copy of their keys.
+    pub(super) fn continues(&self, earlier: Origin) -> bool {
+        earlier.cluster_id == self.origin.cluster_id
+            && (self.in_use_since..=self.origin.revision).contains(&earlier.revision)
+    }
 }
 
 #[derive(Default)]
@@ -39,6 +51,9 @@ pub(super) struct Wanted {
     /// The names to put into the next batch, or `None` for all.
     marked: Option<BTreeSet<Bytes>>,
     has_changed: bool,
+    /// The lowest create revision that a key has had since the prefix was last read completely.
+    oldest_creation: i64,
+    cluster_id: u64,
     /// 0 until the first update.
     pub(super) revision: i64,
 }
@@ -52,7 +67,8 @@ impl Wanted {
         self.values.is_empty()
     }
 
-    pub(super) fn update(&mut self, update: CacheUpdate) {
+    /// Returns whether a usable key has changed.
+    pub(super) fn update(&mut self, update: CacheUpdate) -> bool {
         let entries = update.entries.into_iter().map(|(key, value)| (key.slice(self.prefix.len()..), value));
         let mut entries: BTreeMap<_, _> = entries.collect();
         if update.is_complete {
@@ -61,9 +77,10 @@ impl Wanted {
             }
         }
 
+        let mut has_changed = false;
         for (name, value) in entries {
             match check_name(&name).err().filter(|_| self.has_files) {
-                None => self.set(&name, value),
+                None => has_changed |= self.set(&name, value),
                 Some(_) if value.is_none() => drop(self.invalid.remove(&name)),
                 Some(reason) => {
                     if self.invalid.insert(Bytes::copy_from_slice(&name)) {
@@ -72,10 +89,16 @@ impl Wanted {
                 }
             }
         }
-        self.revision = update.revision;
+
+        let known = if update.is_complete { i64::MAX } else { self.oldest_creation };
+        self.oldest_creation = known.min(update.oldest_creation);
+        (self.cluster_id, self.revision) = (update.cluster_id, update.revision);
+        self.has_changed |= has_changed;
+        has_changed
     }
 
-    fn set(&mut self, name: &[u8], value: Option<Bytes>) {
+    /// Returns whether the value has changed.
+    fn set(&mut self, name: &[u8], value: Option<Bytes>) -> bool {
         // A clone would keep the whole response in memory.
         let name = Bytes::copy_from_slice(name);
         let former = match &value {
@@ -83,17 +106,17 @@ impl Wanted {
             None => self.values.remove(&name),
         };
         if former == value {
-            return;
+            return false;
         }
 
-        self.has_changed = true;
-        let Some(marked) = &mut self.marked else { return };
+        let Some(marked) = &mut self.marked else { return true };
         if former.is_some() != value.is_some() {
             // This key begins or ceases to shadow those below it. `0` follows `/` in ASCII.
             let [first, end] = [b"/", b"0"].map(|last| Bytes::from([&name[..], last].concat()));
             marked.extend(self.values.range(first..end).map(|(below, _)| below.clone()));
         }
         marked.insert(name);
+        true
     }
 
     pub(super) fn mark_all(&mut self) {
@@ -107,7 +130,12 @@ impl Wanted {
 
     pub(super) fn take_batch(&mut self) -> Batch {
         let marked = self.marked.replace(BTreeSet::new());
-        let mut batch = Batch { is_complete: marked.is_none(), ..Batch::default() };
+        let mut batch = Batch {
+            is_complete: marked.is_none(),
+            origin: Origin { cluster_id: self.cluster_id, revision: self.revision },
+            in_use_since: if self.is_empty() { i64::MAX } else { self.oldest_creation },
+            ..Batch::default()
+        };
         for name in marked.unwrap_or_else(|| self.values.keys().cloned().collect()) {
             let file_above = parents(&name).find(|parent| self.values.contains_key(*parent));
             let value = self.values.get(&name);
@@ -130,7 +158,9 @@ pub(super) fn check_name(name: &[u8]) -> Result<(), &'static str> {
     name.split(|byte| *byte == b'/').try_for_each(|component| match component {
         b"" => Err("a part of its name is empty"),
         b"." | b".." => Err("a part of its name is . or .."),
-        _ if component == STATE_DIRECTORY.as_bytes() => Err("`follow` needs that name for itself"),
+        _ if STATE_DIRECTORIES.iter().any(|own| component == own.as_bytes()) => {
+            Err("`follow` needs that name for itself")
+        }
         _ if component.contains(&0) => Err("its name has a zero byte"),
         _ if component.len() > MAX_COMPONENT_BYTES || name.len() > MAX_NAME_BYTES => Err("its name is too long"),
         _ => Ok(()),

@@ -1,5 +1,7 @@
 //! `conclavectl follow` keeps a directory equal to a prefix, and runs a command for each batch of changes.
 
+mod archive;
+mod checks;
 mod failures;
 mod files;
 mod histories;
@@ -8,17 +10,20 @@ mod page;
 use std::{
     collections::BTreeMap,
     fs,
+    net::SocketAddr,
     os::unix::{ffi::OsStrExt, net::UnixDatagram},
     path::Path,
     time::Duration,
 };
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use conclave_client::{Keys, Put};
-use conclave_tests::{cluster::eventually, delay::delay};
+use conclave_tests::{cluster::eventually, delay::delay, http1::get};
 use rustix::process::Signal;
 
-use super::{Job, Machine};
+use super::{Job, Machine, first_child};
+
+const ONCE: &str = "conclavectl follow /app/ --dir=out --once";
 
 /// Contents by relative path.
 type Files = BTreeMap<Vec<u8>, String>;
@@ -31,7 +36,7 @@ fn read_files(dir: &Path) -> Result<Files> {
         let name = entry.file_name().as_bytes().to_vec();
         if entry.file_type()?.is_file() {
             files.insert(name, fs::read_to_string(entry.path())?);
-        } else if entry.file_type()?.is_dir() && name != b".conclave-follow" {
+        } else if entry.file_type()?.is_dir() && !name.ends_with(b".conclave-follow") {
             let below = read_files(&entry.path())?;
             files.extend(below.into_iter().map(|(path, text)| ([&name[..], b"/", &path].concat(), text)));
         }
@@ -47,6 +52,15 @@ async fn wait_for_files(dir: &Path, expected: &Files) -> Result<()> {
     eventually("expected files", async || {
         let found = read_files(dir)?;
         ensure!(found == *expected, "found {found:?}, but expected {expected:?}");
+        Ok(())
+    })
+    .await
+}
+
+async fn wait_for_probe(address: SocketAddr, status: u16, text: &str) -> Result<()> {
+    eventually("the probe's answer", async || {
+        let answer = get(address, "/")?;
+        ensure!(answer.0 == status && answer.1.contains(text), "{answer:?}");
         Ok(())
     })
     .await
@@ -139,6 +153,42 @@ async fn systemd_is_told_when_the_files_exist() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_probe_passes_only_while_the_files_are_current_and_the_command_works() -> Result<()> {
+    let mut machine = Machine::new().await?;
+    let _job = machine.follow("--ready-url=http://$ADDRESS --command-timeout=1s --dial-timeout=1s -- sh out/script")?;
+    wait_for_probe(machine.address, 503, "empty").await?;
+    for (script, status, text) in [("true", 200, "current"), ("false", 503, "has failed"), (":", 200, "current")] {
+        machine.publish(&[("script", script)]).await?;
+        wait_for_probe(machine.address, status, text).await?;
+    }
+    machine.server.kill()?;
+    wait_for_probe(machine.address, 503, "cannot be read").await
+}
+
+#[tokio::test]
+async fn as_the_first_process_of_a_container_it_reaps_orphans_and_still_gets_exit_codes() -> Result<()> {
+    let machine = Machine::new().await?;
+    machine.publish(&[("a", "1")]).await?;
+    // The daemon outlives the command, so the first process adopts it.
+    let script = "setsid sh -c 'until test -e stop; do sleep 0.02; done' & echo started; exit $1";
+    fs::write(machine.path("command"), script)?;
+    let container = "exec unshare --map-root-user --pid --kill-child --mount-proc conclavectl";
+    let jobs = [
+        machine.start(&format!("{container} follow /app/ -- sh command 0"))?,
+        machine.start(&format!("{container} watch /app/a --rev=1 -- sh command 0"))?,
+    ];
+    jobs[0].wait_for("Applied", 1).await?;
+    jobs[1].wait_for("started", 1).await?;
+
+    fs::write(machine.path("stop"), "")?;
+    for job in &jobs {
+        let first_process = first_child(job.main_pid).context("the container runs")?;
+        eventually("no zombie", async || first_child(first_process).is_none().then_some(()).context("a child")).await?;
+    }
+    machine.finish(&format!("{container} follow /app/ --once -- sh command 7"), 7).await.map(drop)
+}
+
+#[tokio::test]
 async fn an_empty_prefix_removes_no_file() -> Result<()> {
     let machine = Machine::new().await?;
     machine.publish(&[("a", "1"), ("b/c", "2")]).await?;
@@ -201,6 +251,7 @@ async fn mistakes_get_clear_errors() -> Result<()> {
     for (arguments, code, text) in [
         ("/app", 128, "does not end in /"),
         ("/app/ --dir=x --mode=999", 1, "expected octal permissions"),
+        ("/app/ --dir=x --check=", 1, "expected a command"),
         ("/app/ -- no-such-program", 127, "cannot run"),
         ("/app/ --once -- sh -c 'exit 7'", 7, "exit status 7"),
         ("/app/ --dir=out", 1, "another `conclavectl follow` is using it"),

@@ -32,10 +32,23 @@ impl Site {
             .trim_start_matches("$ ")
             .trim_start_matches("ExecStart=/usr/bin/")
             .replace("/etc/nginx/shared", "shared")
+            .replace("nginx -t", "nginx -t -c $PWD/nginx.conf")
             .replace(
                 "systemctl try-reload-or-restart nginx",
                 "sh -c 'test ! -e pid || nginx -c $PWD/nginx.conf -s reload'",
             );
+        Ok(format!("export CONCLAVECTL_ENDPOINTS={}; exec {line}", self.endpoints))
+    }
+
+    /// Returns a script for the `command` of the Pod's container `name`, with only paths replaced.
+    fn container(&self, name: &str) -> Result<String> {
+        let (_, rest) = self.page.split_once(&format!("- name: {name}\n")).context("no such container")?;
+        let words = rest.split_once("command: [").and_then(|(_, rest)| rest.split_once("]\n")).context("no command")?.0;
+        let line = words
+            .replace(", ", " ")
+            .replace("/etc/nginx/conf.d", "shared")
+            .replacen("/conclave", "tools", 1)
+            .replace("nginx -", "nginx -c $PWD/nginx.conf -");
         Ok(format!("export CONCLAVECTL_ENDPOINTS={}; exec {line}", self.endpoints))
     }
 
@@ -76,10 +89,10 @@ impl Site {
         self.wait_for_greeting("without-2").await?;
 
         self.push("no such directive;").await?;
-        follower.wait_for("exit status 1; retrying", 1).await?;
-        let applied = follower.output().matches("Applied").count();
+        follower.wait_for("the previous files are back", 1).await?;
+        self.machine.finish("nginx -t -c $PWD/nginx.conf", 0).await?;
         self.undo().await?;
-        follower.wait_for("Applied", applied + 1).await?;
+        follower.wait_for("Up to date again", 1).await?;
         self.wait_for_greeting("without-2").await
     }
 }
@@ -100,4 +113,27 @@ async fn nginx_follows_through_a_rolling_restart_and_bad_pushes_are_undone() -> 
     site.wait_for_greeting("first").await?;
 
     site.operate(&mut cluster, &follower).await.with_context(|| follower.output())
+}
+
+#[tokio::test]
+async fn the_sidecar_of_the_pod_reloads_nginx() -> Result<()> {
+    let machine = Machine::new().await?;
+    let page = fs::read_to_string(root().join("docs/configuration.md"))?;
+    let site = Site { endpoints: machine.server.url(), machine, page };
+    let machine = &site.machine;
+    fs::write(machine.path("nginx.conf"), NGINX_CONF.replace("DIR", &machine.dir.path().to_string_lossy()))?;
+    fs::create_dir(machine.path("tools"))?;
+
+    site.push("return 200 first;").await?;
+    for init_container in ["tools", "first-configuration"] {
+        machine.finish(&site.container(init_container)?, 0).await?;
+    }
+    // The sidecar may start before the application.
+    let sidecar = machine.start(&site.container("follow")?)?;
+    sidecar.wait_for("retrying", 1).await?;
+    let _nginx = machine.start("exec nginx -c $PWD/nginx.conf -g 'daemon off;'")?;
+    site.wait_for_greeting("first").await?;
+
+    site.push("return 200 second;").await?;
+    site.wait_for_greeting("second").await.with_context(|| sidecar.output())
 }
