@@ -74,6 +74,11 @@ fn a_load_balancer_that_only_its_ranges_protect_has_no_node_ports() {
         assert_eq!(spec.allocate_load_balancer_node_ports, is_closed.then_some(false), "{mode} {plaintext}");
         assert_eq!(spec.external_traffic_policy.as_deref(), is_closed.then_some("Local"), "{mode} {plaintext}");
     }
+
+    let discovery = json!({ "consul": true, "plaintext": true });
+    let restored =
+        cluster(&json!({ "version": "0.8.0", "auth": "Enabled", "discovery": discovery, "service": service }));
+    assert_eq!(manifest::clients(&restored).spec.unwrap().allocate_load_balancer_node_ports, None);
 }
 
 #[test]

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     plan::Serial,
-    resource::{ConclaveCluster, ServiceType},
+    resource::{Auth, ConclaveCluster, ServiceType},
 };
 
 const DNS_SERVICE_PORT: i32 = 53;
@@ -79,7 +79,9 @@ pub fn clients(cluster: &ConclaveCluster) -> Service {
 /// Returns whether a port of the client Service has neither TLS nor authentication.
 fn has_open_port(cluster: &ConclaveCluster) -> bool {
     let has_plaintext_port = cluster.spec.discovery.plaintext || cluster.spec.zookeeper.plaintext;
-    let has_auth = cluster.status.as_ref().is_some_and(|status| status.auth_enabled == Some(true));
+    // While the state is unknown, as in a new or restored cluster, `auth: Enabled` makes the members refuse clients.
+    let observed = cluster.status.as_ref().and_then(|status| status.auth_enabled);
+    let has_auth = observed.unwrap_or(cluster.spec.auth == Auth::Enabled);
     !Names::of(cluster).has_tls() || (has_plaintext_port && !has_auth)
 }
 
