@@ -50,8 +50,8 @@ spec:
                 type: string
               bootstrap:
                 description: >-
-                  Initial data. If unset, the cluster starts empty. Ignored when the disks of an
-                  earlier cluster of this name exist.
+                  Initial data. If unset, the cluster starts empty. If an earlier cluster's disks
+                  exist, they are used, and `RestoreSkipped` is reported.
                 nullable: true
                 properties:
                   restore:
@@ -1937,7 +1937,9 @@ spec:
                     description: Extra labels for the client Service.
                     type: object
                   loadBalancerSourceRanges:
-                    description: CIDR ranges that may connect through the load balancer.
+                    description: >-
+                      CIDR ranges that may connect through the load balancer. They do not restrict
+                      the Service's node ports.
                     items:
                       type: string
                     type: array
@@ -2083,9 +2085,7 @@ spec:
                 - fieldPath: .trustBundle
                   message: "`trustBundle` requires the mode Secrets"
                   rule: self.mode == 'Secrets' || !has(self.trustBundle)
-                - message: >-
-                    the TLS mode and Secret names are immutable; to change them, restore a backup
-                    into a new cluster
+                - message: "the TLS mode and Secret names are immutable; if they do not fit the kept claims, delete this resource with `storage.whenDeleted: Retain` and create it again; to turn TLS on or off, restore a backup into a new cluster"
                   rule: >-
                     self.mode == oldSelf.mode && has(self.secrets) == has(oldSelf.secrets) &&
                     (!has(self.secrets) || self.secrets == oldSelf.secrets)
@@ -2162,7 +2162,9 @@ spec:
                 oldSelf.version.matches('^0[.][1-6][.]') || self.version.split('.')[0] == oldSelf.version.split('.')[0] &&
                 int(self.version.split('.')[1]) - int(oldSelf.version.split('.')[1]) in [-1, 0, 1]
             - fieldPath: .bootstrap
-              message: bootstrap is immutable; to restore a backup, create a new cluster
+              message: >-
+                bootstrap is immutable; to restore a backup, run `kubectl conclave restore`, or
+                create this resource again
               rule: "!has(self.bootstrap) || !has(oldSelf.bootstrap) || self.bootstrap == oldSelf.bootstrap"
             - fieldPath: .auth
               message: >-
@@ -2277,6 +2279,31 @@ spec:
                   - user
                   type: object
                 type: array
+              preparedBackup:
+                description: The data that the running restore operation has put on a new disk.
+                nullable: true
+                properties:
+                  index:
+                    description: The Raft index of the data.
+                    format: int64
+                    type: integer
+                  name:
+                    description: Name of the full backup or snapshot file.
+                    nullable: true
+                    type: string
+                  revision:
+                    description: The revision that the data had in its own cluster.
+                    format: int64
+                    type: integer
+                  time:
+                    description: The data has every write up to this time. Unset for a snapshot file.
+                    format: date-time
+                    nullable: true
+                    type: string
+                required:
+                - index
+                - revision
+                type: object
               progress:
                 description: The operator's internal record. Do not edit it.
                 nullable: true
@@ -2290,6 +2317,20 @@ spec:
                     description: Format version of this record.
                     format: int32
                     type: integer
+                  lastRestore:
+                    description: The last restore operation that has ended.
+                    nullable: true
+                    properties:
+                      failure:
+                        description: Why it was cancelled. Unset if it has succeeded.
+                        nullable: true
+                        type: string
+                      request:
+                        description: UID of the operation.
+                        type: string
+                    required:
+                    - request
+                    type: object
                   lostVoter:
                     description: Number of a lost member that stays stopped while it is replaced.
                     minimum: 0.0
@@ -2333,6 +2374,8 @@ spec:
                     - required:
                       - recovering
                     - required:
+                      - restoring
+                    - required:
                       - running
                     properties:
                       founding:
@@ -2366,6 +2409,49 @@ spec:
                         - remade
                         - request
                         - survivor
+                        type: object
+                      restoring:
+                        description: A backup is replacing the cluster's data.
+                        properties:
+                          interrupted:
+                            description: Whether the restore has interrupted other work.
+                            type: boolean
+                          old:
+                            description: ID of the cluster that is replaced.
+                            type: string
+                          phase:
+                            description: How far the restore has come.
+                            enum:
+                            - Preparing
+                            - Prepared
+                            - Stopping
+                            - Waiting
+                            - Starting
+                            - Cancelling
+                            type: string
+                          request:
+                            description: UID of the restore operation.
+                            type: string
+                          seed:
+                            description: Number of the first new member.
+                            minimum: 0.0
+                            type: integer
+                          since:
+                            description: When the phase began, in Unix seconds.
+                            minimum: 0.0
+                            type: integer
+                          wait:
+                            description: Seconds between the last old member and the first new one.
+                            minimum: 0.0
+                            type: integer
+                        required:
+                        - interrupted
+                        - old
+                        - phase
+                        - request
+                        - seed
+                        - since
+                        - wait
                         type: object
                       running:
                         description: The cluster exists.
@@ -2464,11 +2550,24 @@ spec:
                 description: Voting members that serve clients, and desired members, such as `3/3`.
                 nullable: true
                 type: string
+              replacedAt:
+                description: >-
+                  When a restore operation or a quorum recovery last replaced the cluster. Older
+                  backups are of another cluster ID.
+                format: date-time
+                nullable: true
+                type: string
               replicas:
                 description: Number of voting members.
                 format: int32
                 nullable: true
                 type: integer
+              restoreMissed:
+                description: >-
+                  Whether the skipped `bootstrap` asks for other data than the cluster has. While
+                  this is true, no backup starts.
+                nullable: true
+                type: boolean
               restoreSkipped:
                 description: >-
                   Whether `bootstrap` had no effect, because the cluster already had data. That
@@ -2479,6 +2578,31 @@ spec:
                   Whether the cluster was restored from `bootstrap`. That field then has no
                   further effect, and can be removed.
                 type: boolean
+              restoredBackup:
+                description: The data that `bootstrap` or the last restore operation has restored.
+                nullable: true
+                properties:
+                  index:
+                    description: The Raft index of the data.
+                    format: int64
+                    type: integer
+                  name:
+                    description: Name of the full backup or snapshot file.
+                    nullable: true
+                    type: string
+                  revision:
+                    description: The revision that the data had in its own cluster.
+                    format: int64
+                    type: integer
+                  time:
+                    description: The data has every write up to this time. Unset for a snapshot file.
+                    format: date-time
+                    nullable: true
+                    type: string
+                required:
+                - index
+                - revision
+                type: object
               restoredFrom:
                 description: Hash of the `bootstrap` that was restored.
                 nullable: true
@@ -2519,13 +2643,29 @@ spec:
           rule: "!self.metadata.name.endsWith('-peers')"
         - message: >-
             bootstrap is immutable, but can be removed once the restore is complete; to
-            restore a backup, create a new cluster
+            restore a backup, run `kubectl conclave restore`
           rule: "has(self.spec.bootstrap) == has(oldSelf.spec.bootstrap) || (has(oldSelf.status) && has(oldSelf.status.progress) ? has(oldSelf.status.restored) || has(oldSelf.status.restoreSkipped) : !has(self.spec.bootstrap))"
         - message: >-
             the name must start with a letter and contain no dots, because it names a
             Service
           optionalOldSelf: true
           rule: oldSelf.hasValue() || self.metadata.name.matches('^[a-z][-a-z0-9]*$')
+        - message: >-
+            without TLS, anyone who reaches this Service could read and write all keys; use
+            TLS, the type ClusterIP, or a LoadBalancer with service.loadBalancerSourceRanges
+          optionalOldSelf: true
+          rule: >-
+            self.spec.tls.mode != 'Disabled' || !(has(self.spec.service) &&
+            has(self.spec.service.type) && self.spec.service.type == 'LoadBalancer' &&
+            (!has(self.spec.service.loadBalancerSourceRanges) || self.spec.service.loadBalancerSourceRanges.size()
+            == 0) || has(self.spec.service) && has(self.spec.service.type) &&
+            self.spec.service.type == 'NodePort') || oldSelf.hasValue() &&
+            (has(oldSelf.value().spec.service) && has(oldSelf.value().spec.service.type) && oldSelf.value().spec.service.type
+            == 'LoadBalancer' &&
+            (!has(oldSelf.value().spec.service.loadBalancerSourceRanges) || oldSelf.value().spec.service.loadBalancerSourceRanges.size() == 0) ||
+            has(oldSelf.value().spec.service) && has(oldSelf.value().spec.service.type) &&
+            oldSelf.value().spec.service.type == 'NodePort' && has(self.spec.service) &&
+            has(self.spec.service.type) && self.spec.service.type == 'NodePort')
     served: true
     storage: true
     subresources:
@@ -2580,6 +2720,8 @@ spec:
                 oneOf:
                 - required:
                   - recoverQuorum
+                - required:
+                  - restore
                 - required:
                   - moveLeader
                 - required:
@@ -2656,6 +2798,177 @@ spec:
                         nullable: true
                         type: string
                     type: object
+                  restore:
+                    description: >-
+                      Replaces the cluster's data with a backup, on new members. The old disks are
+                      kept.
+                    properties:
+                      allowIncomplete:
+                        description: >-
+                          Proceeds even if newer data is unusable, or another history of the cluster
+                          might be the one that you want.
+                        type: boolean
+                      backup:
+                        description: Name of the stored backup. Defaults to the newest valid one.
+                        maxLength: 63
+                        nullable: true
+                        pattern: ^conclave-[0-9]{8}T[0-9]{6}Z-[0-9]{19}-[0-9a-f]{16}$
+                        type: string
+                      bumpRevision:
+                        description: >-
+                          Raises the backup's revision by this amount. Needed only if the operation is
+                          rejected with a message that asks for it.
+                        format: int64
+                        minimum: 1.0
+                        nullable: true
+                        type: integer
+                      clusterId:
+                        description: >-
+                          ID of the cluster to restore, from its `status.clusterId`. Needed if the
+                          location holds backups of more than one cluster.
+                        maxLength: 16
+                        nullable: true
+                        pattern: ^[0-9a-f]{1,16}$
+                        type: string
+                      needsApproval:
+                        description: "Once `status.restore` shows the data, waits up to an hour for the annotation `conclave.dev/approved: \"true\"`."
+                        type: boolean
+                      notAfter:
+                        description: >-
+                          The latest time at which the restore may begin, so that a recreated operation
+                          cannot run days later.
+                        format: date-time
+                        type: string
+                      orEarlier:
+                        description: Restores the last stored state before `toTime` if no increments reach that time.
+                        type: boolean
+                      place:
+                        description: "A backup location: a bucket, or a volume in this namespace."
+                        properties:
+                          authority:
+                            description: >-
+                              Key in the `credentials` Secret that holds the object store's CA certificates
+                              (PEM).
+                            maxLength: 253
+                            nullable: true
+                            pattern: ^[A-Za-z0-9._-]+$
+                            type: string
+                          claim:
+                            description: Name of a `PersistentVolumeClaim`.
+                            maxLength: 253
+                            minLength: 1
+                            nullable: true
+                            type: string
+                          credentials:
+                            description: >-
+                              Name of a Secret. Each key becomes an environment variable, such as
+                              `AWS_ACCESS_KEY_ID`, and a file in `/run/credentials`.
+                            maxLength: 253
+                            minLength: 1
+                            nullable: true
+                            type: string
+                          encryptionKeySecret:
+                            description: >-
+                              Encryption keys, one per line, each 32 random bytes in base64. The first key
+                              encrypts; any of them decrypts.
+                            nullable: true
+                            properties:
+                              key:
+                                description: Key within the Secret.
+                                maxLength: 253
+                                pattern: ^[A-Za-z0-9._-]+$
+                                type: string
+                              name:
+                                description: Name of the Secret.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                            required:
+                            - key
+                            - name
+                            type: object
+                          endpoint:
+                            description: URL of a self-hosted object store, such as `https://minio.shop.svc:9000`.
+                            maxLength: 500
+                            nullable: true
+                            pattern: ^https?://[A-Za-z0-9._:/\[\]-]+$
+                            type: string
+                          url:
+                            description: "Bucket URL: `s3://bucket/prefix`, `gs://bucket/prefix` or `az://container/prefix`."
+                            maxLength: 500
+                            nullable: true
+                            pattern: ^(s3|gs|az)://[A-Za-z0-9._/-]+$
+                            type: string
+                        type: object
+                        x-kubernetes-validations:
+                        - message: set exactly one of `url` and `claim`
+                          rule: has(self.url) != has(self.claim)
+                        - fieldPath: .endpoint
+                          message: "`endpoint` requires `url`"
+                          rule: "!has(self.endpoint) || has(self.url)"
+                        - fieldPath: .authority
+                          message: "`authority` requires `credentials`, because it names a key of the Secret"
+                          rule: "!has(self.authority) || has(self.credentials)"
+                      replaces:
+                        description: >-
+                          The cluster's current `status.clusterId`. A restore changes it, so a copy of
+                          this operation is rejected afterwards.
+                        maxLength: 16
+                        pattern: ^[0-9a-f]{1,16}$
+                        type: string
+                      snapshot:
+                        description: >-
+                          Name of a file from `etcdctl snapshot save` in this location, to restore
+                          instead of a backup.
+                        maxLength: 500
+                        nullable: true
+                        pattern: ^[A-Za-z0-9_][A-Za-z0-9._:+=-]*$
+                        type: string
+                      toEnd:
+                        description: Restores `backup` and all increments that follow it.
+                        type: boolean
+                      toIndex:
+                        description: >-
+                          Restores exactly the writes up to this Raft index. Unlike a revision, it also
+                          counts ZooKeeper writes. Needs a continuous backup.
+                        format: int64
+                        minimum: 1.0
+                        nullable: true
+                        type: integer
+                      toRevision:
+                        description: Restores exactly the writes up to this revision. Needs a continuous backup.
+                        format: int64
+                        minimum: 1.0
+                        nullable: true
+                        type: integer
+                      toTime:
+                        description: >-
+                          Restores exactly the writes up to this RFC 3339 time, such as
+                          `2026-12-24T17:29:59Z`. Needs a continuous backup.
+                        maxLength: 40
+                        nullable: true
+                        pattern: ^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9:]{8}(\.[0-9]+)?(Z|[+-][0-9:]{5})$
+                        type: string
+                      waitSeconds:
+                        description: |-
+                          Least number of seconds between the last old member and the first new one. The operator raises it to the longest TTL
+                          of a lock's holder. Required if the cluster has no leader to tell that.
+                        format: int32
+                        minimum: 0.0
+                        nullable: true
+                        type: integer
+                    required:
+                    - notAfter
+                    - place
+                    - replaces
+                    type: object
+                    x-kubernetes-validations:
+                    - message: set at most one of `toRevision`, `toTime`, `toIndex` and `toEnd`
+                      rule: "[has(self.toRevision), has(self.toTime), has(self.toIndex), has(self.toEnd) && self.toEnd].filter(x, x).size() <= 1"
+                    - message: "`toEnd` requires `backup`"
+                      rule: "!has(self.toEnd) || !self.toEnd || has(self.backup)"
+                    - message: "`snapshot` cannot be combined with `backup`, `clusterId`, `toRevision`, `toTime` or `toIndex`"
+                      rule: "!has(self.snapshot) || !(has(self.backup) || has(self.clusterId) || has(self.toRevision) || has(self.toTime) || has(self.toIndex))"
                   rotateAuthority:
                     description: Replaces the operator's CA and reissues all certificates.
                     properties:
@@ -2762,6 +3075,42 @@ spec:
                 - Pending
                 - Rejected
                 type: string
+              restore:
+                description: A restore whose data is ready on a new disk.
+                nullable: true
+                properties:
+                  backup:
+                    description: The stored data that was restored.
+                    properties:
+                      index:
+                        description: The Raft index of the data.
+                        format: int64
+                        type: integer
+                      name:
+                        description: Name of the full backup or snapshot file.
+                        nullable: true
+                        type: string
+                      revision:
+                        description: The revision that the data had in its own cluster.
+                        format: int64
+                        type: integer
+                      time:
+                        description: The data has every write up to this time. Unset for a snapshot file.
+                        format: date-time
+                        nullable: true
+                        type: string
+                    required:
+                    - index
+                    - revision
+                    type: object
+                  waitSeconds:
+                    description: Seconds between the last old member and the first new one.
+                    format: int64
+                    type: integer
+                required:
+                - backup
+                - waitSeconds
+                type: object
               revision:
                 description: Target revision of a compaction, fixed when it starts.
                 format: int64
@@ -3145,7 +3494,7 @@ spec:
                 description: Details of the current phase.
                 type: string
               name:
-                description: Name of the stored backup, for use in `bootstrap.restore.backup`.
+                description: Name of the stored backup, by which a restore selects it.
                 nullable: true
                 type: string
               observedGeneration:
