@@ -1,6 +1,6 @@
 //! Arguments of `conclavectl revert`.
 
-use std::ffi::OsString;
+use std::{ffi::OsString, path::PathBuf};
 
 use clap::{ArgAction, ArgMatches, Args};
 
@@ -20,7 +20,9 @@ Examples:
 
 It leaves, and names, keys that change after it began, keys with a lease or a Consul holder, service records,
 the recipes that it recognizes and Conclave's own keys. Znodes and users are not reverted.
-A backup or snapshot is restored into a private directory under $TMPDIR, which is removed afterwards.")]
+Before its first write, it saves the values that it needs in a private file, and prints the command that resumes it.
+That file, and a restored backup or snapshot, go to the first usable one of $TMPDIR, /var/tmp, /tmp, the working
+directory and /dev/shm. The file is removed once the revert has succeeded.")]
 #[command(mut_arg("snapshot", |flag| flag.help("Use this snapshot file; with --from, it is a file in that location")))]
 #[command(mut_arg("to_time", |flag| flag.help("Use the last stored state up to this time, such as 2026-12-24T17:29:59Z")))]
 #[command(mut_arg("cluster_id", |flag| flag.help("Use a backup of this cluster instead of the connected one")))]
@@ -46,7 +48,11 @@ pub(crate) struct Revert {
     /// Only bring back deleted keys, and keep all existing ones as they are
     #[arg(long)]
     pub(crate) only_deleted: bool,
-    /// Resume the revert that began at this revision; keys that changed after it are left
+    /// Continue an interrupted revert from the file that it saved, even if the history is compacted by now
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["undo", "rev", "began_at", "only_deleted", "point"])]
+    #[arg(conflicts_with_all = ["from", "snapshot", "backup", "cluster_id", "other_cluster", "namespace"])]
+    pub(crate) resume: Option<PathBuf>,
+    /// Leave the keys that changed after this revision, such as that of a preview [default: the current one]
     #[arg(long, value_name = "REVISION", value_parser = value::int64)]
     pub(crate) began_at: Option<i64>,
     /// Show only the keys in the preview

@@ -222,8 +222,14 @@ async fn ranked_endpoints(invocation: &Invocation) -> Vec<Endpoint> {
     ranked.into_iter().map(|(_, target)| target).collect()
 }
 
-/// Returns the stream of a snapshot, and the cluster's lineage: fingerprints of its data directories.
-pub(in crate::commands) async fn request_archive(
+/// Returns the cluster's lineage: fingerprints of its data directories.
+pub(in crate::commands) fn lineage_in(metadata: &tonic::metadata::MetadataMap) -> Vec<String> {
+    let lineage = metadata.get(LINEAGE_HEADER).and_then(|value| value.to_str().ok());
+    lineage.unwrap_or_default().split_terminator(',').map(str::to_owned).collect()
+}
+
+/// Returns the stream of a snapshot, and the cluster's lineage.
+async fn request_archive(
     client: &mut Client,
     deadline: Deadline,
 ) -> Result<(Streaming<pb::SnapshotResponse>, Vec<String>), Fault> {
@@ -231,8 +237,7 @@ pub(in crate::commands) async fn request_archive(
     let limit = client.config.max_recv;
     let requested = client.call(Repeat::Yes, deadline, pb::SnapshotRequest {}, async |channel, request| {
         let response = stub!(AdminClient, channel, limit).archive(request).await?;
-        let lineage = response.metadata().get(LINEAGE_HEADER).and_then(|value| value.to_str().ok());
-        let lineage: Vec<_> = lineage.unwrap_or_default().split_terminator(',').map(str::to_owned).collect();
+        let lineage = lineage_in(response.metadata());
         Ok(response.map(|stream| (stream, lineage)))
     });
     requested.await

@@ -17,7 +17,7 @@ use std::{fs::File, io::Write, path::Path};
 use conclave_backup::{Access, Inventory, Keys, Location, Rules};
 
 pub(super) use self::{
-    create::request_archive,
+    create::lineage_in,
     scratch::{Provenance, Scratch},
 };
 use self::{

@@ -1,5 +1,7 @@
 //! Writes the commands that messages recommend, for the keys and the connection that the user chose.
 
+use std::{os::unix::ffi::OsStrExt, path::Path};
+
 use super::Scope;
 use crate::{
     cli::{FlagSource, Globals},
@@ -21,15 +23,22 @@ impl Commands {
     pub(in crate::commands) fn undo(&self, first: i64, last: i64, is_exact: bool) -> String {
         let revisions = if first == last { first.to_string() } else { format!("{first}..{last}") };
         let yes = if is_exact { " --yes" } else { "" };
-        let is_all = self.scope.name().is_empty();
-        let scope = if is_all { "--all".to_owned() } else { self.scope_arguments() };
-        format!("conclavectl revert {}--undo={revisions}{yes} {scope}", self.connection_flags)
+        format!("conclavectl revert {}--undo={revisions}{yes} {}", self.connection_flags, self.revert_arguments())
+    }
+
+    pub(super) fn resume(&self, file: &Path) -> String {
+        let file = shell_word(file.as_os_str().as_bytes());
+        format!("conclavectl revert {}--resume={file} --yes {}", self.connection_flags, self.revert_arguments())
     }
 
     /// A sentence that says how to find a revision.
     pub(super) fn history_hint(&self) -> String {
         let scope = self.scope_arguments();
         format!("`conclavectl history {}{scope}` shows the revisions that wrote there.", self.connection_flags)
+    }
+
+    fn revert_arguments(&self) -> String {
+        if self.scope.name().is_empty() { "--all".to_owned() } else { self.scope_arguments() }
     }
 
     fn scope_arguments(&self) -> String {

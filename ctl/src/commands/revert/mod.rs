@@ -1,8 +1,8 @@
 //! `revert`: returns a key or a prefix to an earlier state, with ordinary writes.
 //!
 //! It compares two fixed states (`state`): the *target*, from the history or a backup, and the cluster at the revision
-//! at which the revert *began*. `plan` turns each difference into a step, or into a reason to leave the key. `writer`
-//! applies the steps in transactions, and `report` prints the outcome.
+//! at which the revert *began*. `plan` turns each difference into a step, or into a reason to leave the key. `saved`
+//! keeps these in a file. `writer` applies that file's steps in transactions, and `report` prints the outcome.
 //!
 //! To undo the revisions `FIRST..LAST`, the target is the revision before `FIRST`, and the revert counts as begun at `LAST`.
 //!
@@ -10,33 +10,40 @@
 //!
 //! - A key that changed after the revert began keeps that change (`writer`, `deletions`).
 //! - A backup or snapshot file is used only if it holds the keys that the connection sees (`origin`).
-//! - The whole plan is read once before the first write, so a missing permission changes nothing.
+//! - The whole plan is saved before the first write. So a missing permission changes nothing, and a compaction during or
+//!   after the run loses nothing.
+//! - A saved plan is applied only to the keys that it was made for (`identity`).
 //! - Memory does not grow with the number of keys.
 
 mod backups;
 mod commands;
 mod deletions;
+mod identity;
 mod origin;
 mod permissions;
 mod plan;
 mod recipes;
 mod report;
+mod saved;
+mod spool;
 mod state;
 mod writer;
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use bytes::Bytes;
 use conclave_client::Keys;
 use conclave_wire::etcdserverpb::{RangeRequest, ResponseHeader, kv_client::KvClient};
-use tokio::{sync::Mutex, time::timeout};
+use tokio::{sync::Mutex, task::coop, time::timeout};
 
 pub(super) use self::commands::Commands;
 use self::{
+    identity::Identity,
     permissions::PermissionCheck,
-    plan::{Decision, Plan, Reason},
+    plan::{Decision, Plan},
     recipes::Recipes,
     report::Report,
+    saved::{Draft, Header, SavedPlan, Totals},
     state::State,
     writer::Writer,
 };
@@ -45,7 +52,7 @@ use crate::{
     cli::{Globals, Revert},
     client::{Client, Fault, Repeat},
     failure::{Failure, code},
-    print::{Progress, quote},
+    print::{Progress, quote, warn},
     server_error::{Kind, ServerError},
 };
 
@@ -81,6 +88,10 @@ impl Scope {
         name
     }
 
+    fn is_prefix(&self) -> bool {
+        matches!(self, Self::Prefix(_))
+    }
+
     /// The same kind of scope for another name.
     fn renamed(&self, name: Bytes) -> Self {
         match self {
@@ -113,18 +124,10 @@ struct Job {
     commands: Commands,
     /// The revision at which the revert began, in this run or in the one that it resumes.
     began: i64,
+    /// The revert has written nothing up to this revision.
+    unwritten_until: i64,
     /// Held from the sending of writes until the report has them.
     writing: Mutex<()>,
-}
-
-/// The size of a plan.
-#[derive(Default)]
-struct Totals {
-    steps: u64,
-    operations: usize,
-    creates_keys: bool,
-    left: u64,
-    first_recipe_key: Option<Bytes>,
 }
 
 pub(super) async fn run(globals: &Globals, mut args: Revert) -> Result<(), Failure> {
@@ -138,26 +141,29 @@ pub(super) async fn run(globals: &Globals, mut args: Revert) -> Result<(), Failu
     let invocation = Invocation::new(globals)?;
     let mut report = Report::new(&invocation, &args, commands.clone())?;
 
-    let mut job = Job { args, scope, client: invocation.client(), commands, began: 0, writing: Mutex::new(()) };
-    match job.begin(globals).await {
-        Ok(current) => report.begin(job.began, current)?,
-        Err(failure) => return Err(job.with_advice(failure).await),
-    }
+    let resumed = args.resume.as_deref().map(SavedPlan::open).transpose()?;
 
-    // A signal drops the work, which removes its temporary directory.
+    let client = invocation.client();
+    let mut job = Job { args, scope, client, commands, began: 0, unwritten_until: 0, writing: Mutex::new(()) };
+    if let Err(failure) = job.begin(globals, resumed.as_ref()).await {
+        return Err(job.with_advice(failure, &report).await);
+    }
+    report.begin(job.began, job.unwritten_until)?;
+
+    // A signal drops the work, which removes its temporary directory and an incomplete file.
     let mut stop = Stop::new()?;
     let stopped = async {
         let signal = stop.next_request().await;
         (signal, timeout(LAST_WRITES_WAIT, job.writing.lock()).await)
     };
     let outcome = tokio::select! {
-        outcome = job.revert(&mut report) => outcome,
+        outcome = job.revert(resumed, &mut report) => outcome,
         (signal, _) = stopped => Err(Failure::signalled(signal.as_raw())),
     };
     let printed = report.end(outcome.is_ok());
     match outcome {
         Ok(()) => printed.and_then(|()| report.check_undone(&job.args)),
-        Err(failure) => Err(job.with_advice(failure).await),
+        Err(failure) => Err(job.with_advice(failure, &report).await),
     }
 }
 
@@ -171,8 +177,8 @@ impl Job {
         Ok(response.header.unwrap_or_default())
     }
 
-    /// Returns the current revision.
-    async fn begin(&mut self, globals: &Globals) -> Result<i64, Failure> {
+    /// Connects, and sets the revisions at which the revert begins.
+    async fn begin(&mut self, globals: &Globals, resumed: Option<&SavedPlan>) -> Result<(), Failure> {
         // All later requests use copies of the client, which then share one connection and login.
         let deadline = self.client.deadline();
         self.client.connected(deadline).await?;
@@ -180,19 +186,62 @@ impl Job {
         let current = self.try_read_at(/* revision */ 0).await?.revision;
         allow_long_reads(globals, &mut self.client);
 
+        if let Some(SavedPlan { header, path: Some(path), .. }) = resumed {
+            (self.began, self.unwritten_until) = (header.began, header.unwritten_until);
+            return self.check_resumed(header, path).await;
+        }
+
         let last_undone = self.args.undo.map(|(_, last)| last);
         self.began = last_undone.or(self.args.began_at).unwrap_or(current);
+        self.unwritten_until = self.args.began_at.unwrap_or(current);
         let text = match (last_undone, self.args.rev) {
             (Some(last), _) if last > current => format!("cannot undo revision {last}: the newest one is {current}"),
             (_, Some(revision)) if revision > self.began && !state::is_stored(&self.args) => {
                 format!("--rev={revision} is after revision {}, at which the revert begins", self.began)
             }
-            _ => return Ok(self.try_read_at(self.began).await.map(|_| current)?),
+            _ => return Ok(self.try_read_at(self.began).await.map(drop)?),
         };
         Err(Failure::new(code::ERROR, text).hint(self.commands.history_hint()))
     }
 
-    async fn revert(&self, report: &mut Report) -> Result<(), Failure> {
+    /// Fails unless the file of an earlier run is for this scope and connection.
+    async fn check_resumed(&self, header: &Header, path: &Path) -> Result<(), Failure> {
+        let difference = if header.name != self.scope.name() || header.is_prefix != self.scope.is_prefix() {
+            let kind = if header.is_prefix { "prefix" } else { "key" };
+            Some(format!("it is for the {kind} {}", quote(&header.name)))
+        } else {
+            header.identity.difference(&Identity::of(self).await?)
+        };
+        difference.map_or(Ok(()), |difference| Err(saved::refusal(path, difference)))
+    }
+
+    async fn revert(&self, resumed: Option<SavedPlan>, report: &mut Report) -> Result<(), Failure> {
+        let mut plan = match resumed {
+            Some(plan) => plan,
+            None => self.save_plan(report).await?,
+        };
+        match &plan.path {
+            Some(path) => report.name_file(path),
+            None if self.args.yes && plan.totals.steps > 0 => warn(
+                "no directory can hold the values that the revert needs, so they are only in memory; do not interrupt it",
+            ),
+            None => {}
+        }
+        report.expect(plan.totals.steps);
+
+        let mut writer = Writer::connect(self, &plan).await?;
+        while let Some(decision) = plan.next()? {
+            writer.carry_out(decision, report).await?;
+            // Signals and the connections share this thread.
+            coop::consume_budget().await;
+        }
+        writer.finish(report).await?;
+        plan.remove();
+        Ok(())
+    }
+
+    /// Reads both states, which nothing needs afterwards.
+    async fn save_plan(&self, report: &mut Report) -> Result<SavedPlan, Failure> {
         let target = State::target(self).await?;
         if let Some(revision) = target.revision_to_pin(&self.args) {
             report.pin(revision);
@@ -207,58 +256,44 @@ impl Job {
             return Err(recipes::refusal(self.scope.name()));
         }
 
-        let mut totals = self.try_plan(states, &mut recipes, PermissionCheck::default()).await?;
+        let header = Header {
+            identity: if self.args.yes { Identity::of(self).await? } else { Identity::default() },
+            name: self.scope.name().clone(),
+            is_prefix: self.scope.is_prefix(),
+            began: self.began,
+            unwritten_until: self.unwritten_until,
+        };
+        let mut draft = self.draft(&header, states, &mut recipes, PermissionCheck::default()).await?;
         let permissions = PermissionCheck::new(self).await?;
         // The first reading may have taken a recipe's keys for ordinary ones, before it reached the key that tells.
         if !recipes.is_empty() || permissions.is_needed() {
-            totals = self.try_plan(states, &mut recipes, permissions).await?;
+            drop(draft);
+            draft = self.draft(&header, states, &mut recipes, permissions).await?;
         }
-        self.check_effect(&totals)?;
-        report.expect(totals.steps);
-
-        let mut writer = Writer::connect(self, &totals).await?;
-        let mut plan = Plan::new(self, states, &mut recipes).await?;
-        let mut decisions = plan.next_wave().await?;
-        while !decisions.is_empty() {
-            // The next keys are read while the members write. A preview may wait for a pager, and that read would time out.
-            decisions = if self.args.yes {
-                let (written, next) = tokio::join!(writer.carry_out(decisions, report), plan.next_wave());
-                written.and(next)?
-            } else {
-                writer.carry_out(decisions, report).await?;
-                plan.next_wave().await?
-            };
-        }
-        writer.finish(report).await
+        self.check_effect(&draft.totals)?;
+        draft.finish()
     }
 
-    /// Reads the whole plan, and writes nothing.
-    async fn try_plan(
+    /// Reads the whole plan into a file, and writes no key.
+    async fn draft(
         &self,
+        header: &Header,
         states: [&State; 2],
         recipes: &mut Recipes,
         mut permissions: PermissionCheck,
-    ) -> Result<Totals, Failure> {
-        let mut totals = Totals::default();
+    ) -> Result<Draft, Failure> {
+        let mut draft = Draft::new(header, /* is_preview */ !self.args.yes)?;
         let mut progress = Progress::begin("comparing the keys");
         let mut plan = Plan::new(self, states, recipes).await?;
         while let Some(decision) = plan.next().await? {
-            match decision {
-                Decision::Revert(step) => {
-                    permissions.add(step.change.key()).await?;
-                    totals.steps += 1;
-                    progress.report(|| format!("found {} keys to revert", totals.steps));
-                    totals.operations += step.operation_count();
-                    totals.creates_keys |= step.creates();
-                }
-                Decision::Leave(key, Reason::Recipe) if totals.first_recipe_key.is_none() => {
-                    totals.first_recipe_key = Some(key);
-                }
-                Decision::Leave(..) => totals.left += 1,
+            if let Decision::Revert(step) = &decision {
+                permissions.add(step.change.key()).await?;
+                progress.report(|| format!("found {} keys to revert", draft.totals.steps + 1));
             }
+            draft.add(decision)?;
         }
         permissions.check_added().await?;
-        Ok(totals)
+        Ok(draft)
     }
 
     /// Explains a plan without steps. It fails if only recipes differ, or if the revisions to undo changed nothing.
@@ -315,19 +350,25 @@ impl Job {
             }
         };
         let extent = compacted.map_or("is compacted".to_owned(), |oldest| format!("begins at revision {oldest}"));
-        format!("The history {extent}. {remedy} {}", self.commands.history_hint())
+        let hint = self.commands.history_hint();
+        format!("The history {extent}. {remedy} {hint} If a revert was interrupted, run the command that it printed.")
     }
 
     /// Replaces the general hints, some of which would destroy the history that a revert needs.
-    async fn with_advice(&self, failure: Failure) -> Failure {
+    async fn with_advice(&self, failure: Failure, report: &Report) -> Failure {
         let began = self.began;
         let advice = if failure.is(Kind::Compacted) {
             self.advice_after_compaction().await
         } else if failure.is_quota_error() {
             let oldest_needed = self.args.rev.filter(|_| !state::is_stored(&self.args)).unwrap_or(began);
+            let history = if report.has_file() {
+                "The file has all that this revert needs, so you may also compact.".to_owned()
+            } else {
+                format!("Do not compact beyond revision {oldest_needed}, which this revert needs.")
+            };
             format!(
                 "Raise the quota with `conclavectl quota`, or delete other keys, and run `conclavectl alarm disarm` \
-                 if there is an alarm. Do not compact beyond revision {oldest_needed}, which this revert needs."
+                 if there is an alarm. {history}"
             )
         } else {
             return failure;

@@ -9,17 +9,23 @@
 //! *Invariant:* a stored state of another cluster or under a namespace is used only if a flag says so.
 
 use bytes::Bytes;
+use conclave_node::maintenance::backup::LINEAGE_HEADER;
 use conclave_wire::{
     conclave::admin::v1::{ListKeysRequest, inspect_client::InspectClient},
-    etcdserverpb::{MemberListRequest, ResponseHeader, cluster_client::ClusterClient},
+    etcdserverpb::{
+        MemberListRequest, ResponseHeader, SnapshotRequest, SnapshotResponse, cluster_client::ClusterClient,
+    },
 };
-use tonic::Code;
+use futures::stream;
+use http::uri::PathAndQuery;
+use tonic::{Code, Response, Status, client::Grpc};
+use tonic_prost::ProstCodec;
 
 use super::{Job, Scope, state::State};
 use crate::{
     client::{Fault, Repeat},
     commands::{
-        backup::{Provenance, request_archive},
+        backup::{Provenance, lineage_in},
         diff::{Change, Keys, Sides},
         rpc,
     },
@@ -102,7 +108,7 @@ fn not_this_cluster(reason: &str) -> Failure {
 }
 
 /// Every proxy with a namespace refuses this call as unimplemented. So does etcd, which thus looks like such a proxy.
-async fn is_known_to_have_no_namespace(job: &Job) -> Result<bool, Fault> {
+pub(super) async fn is_known_to_have_no_namespace(job: &Job) -> Result<bool, Fault> {
     let request = ListKeysRequest { prefix: job.scope.name().clone(), limit: 1, ..Default::default() };
     match rpc!(job.client.clone(), Repeat::Yes, InspectClient.list_keys, request) {
         Ok(_) => Ok(true),
@@ -136,12 +142,27 @@ async fn identity_difference(job: &Job, header: &ResponseHeader, stored: &Proven
     }
 }
 
-/// Returns the cluster's lineage, or nothing if the server does not tell it. The snapshot that follows is not read.
-async fn own_lineage(job: &Job) -> Result<Vec<String>, Fault> {
+/// Returns the cluster's lineage, or nothing if the server does not tell it.
+///
+/// It is in the metadata of a backup. The call has no request, so the member neither starts a backup nor lists one.
+pub(super) async fn own_lineage(job: &Job) -> Result<Vec<String>, Fault> {
     let mut client = job.client.clone();
     let deadline = client.deadline();
-    match request_archive(&mut client, deadline).await {
-        Ok((_, lineage)) => Ok(lineage),
+    let called = client.call(Repeat::Yes, deadline, SnapshotRequest {}, async |channel, request| {
+        let mut grpc = Grpc::new(channel);
+        grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
+        let path = PathAndQuery::from_static("/conclave.admin.v1.Admin/Archive");
+        let codec = ProstCodec::<SnapshotRequest, SnapshotResponse>::default();
+        match grpc.streaming(request.map(|_| stream::empty()), path, codec).await {
+            Ok(response) => Ok(Response::new(response.metadata().clone())),
+            Err(status) if status.metadata().contains_key(LINEAGE_HEADER) => {
+                Ok(Response::new(status.metadata().clone()))
+            }
+            Err(status) => Err(status),
+        }
+    });
+    match called.await {
+        Ok(metadata) => Ok(lineage_in(&metadata)),
         Err(fault) if fault.has_code(Code::Unimplemented) || fault.is(Kind::PermissionDenied) => Ok(Vec::new()),
         Err(fault) => Err(fault),
     }

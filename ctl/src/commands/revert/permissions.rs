@@ -41,7 +41,7 @@ impl PermissionCheck {
     /// The check of the last keys needs a call of [`Self::check_added`].
     pub(super) async fn add(&mut self, key: &Bytes) -> Result<(), Failure> {
         if self.is_needed() {
-            self.unchecked.push(Scope::Key(key.clone()));
+            self.unchecked.push(Scope::Key(Bytes::copy_from_slice(key)));
         }
         if self.unchecked.len() == USUAL_OPERATIONS {
             Box::pin(self.check_added()).await?;

@@ -18,7 +18,6 @@ use super::{
     Job, Scope,
     recipes::Recipes,
     state::{Listing, State},
-    writer::WAVE_SIZE,
 };
 use crate::{
     client::{Client, Fault, Repeat},
@@ -36,17 +35,17 @@ const OWN_PREFIXES: [&[u8]; 3] = [CHECKS_PREFIX, b"__conclave/", b"conclave-sync
 /// The flags with which Consul's clients mark the keys of a semaphore. One of those lists the holders, but has no session.
 const SEMAPHORE_FLAGS: u64 = 0xe0f6_9a2b_aa41_4de0;
 
-/// Why a key is not reverted.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// Why a key is not reverted. A saved plan holds these numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 pub(super) enum Reason {
-    ChangedSince,
-    Lease,
-    ConsulHolder,
-    ConsulFlags,
-    ServiceRecord,
-    Recipe,
-    TooLarge,
-    Internal,
+    ChangedSince = 0,
+    Lease = 1,
+    ConsulHolder = 2,
+    ConsulFlags = 3,
+    ServiceRecord = 4,
+    Recipe = 5,
+    TooLarge = 6,
+    Internal = 7,
 }
 
 pub(super) enum Decision {
@@ -56,10 +55,12 @@ pub(super) enum Decision {
 
 /// The writes that revert one key.
 pub(super) struct Step {
+    /// How many steps come before it.
+    pub(super) number: u64,
     /// `old` is the key when the revert began, and `new` is its target.
     pub(super) change: Change,
     /// The write of Consul's flags, if they need one.
-    flags: Option<RequestOp>,
+    pub(super) flags: Option<RequestOp>,
 }
 
 impl Step {
@@ -88,12 +89,6 @@ pub(super) fn write(key: Bytes, value: Option<Bytes>) -> RequestOp {
         Some(value) => Put::new(key, value).into(),
         None => Delete::key(key).into(),
     }
-}
-
-/// Copies a key out of its page, which a clone would keep in memory.
-fn detached(kv: KeyValue, with_value: bool) -> KeyValue {
-    let value = if with_value { Bytes::copy_from_slice(&kv.value) } else { Bytes::new() };
-    KeyValue { key: Bytes::copy_from_slice(&kv.key), value, ..kv }
 }
 
 /// Namespaces and exposed prefixes put records under any prefix, so the value decides, as if it had a usual key.
@@ -178,6 +173,7 @@ pub(super) struct Plan<'a> {
     target: Side,
     /// `None` until Consul's flags need it.
     is_root: Option<bool>,
+    steps: u64,
 }
 
 impl<'a> Plan<'a> {
@@ -188,7 +184,8 @@ impl<'a> Plan<'a> {
     ) -> Result<Self, Failure> {
         let scope = &job.scope;
         let keys = Sides::new(start.list(scope), target.list(scope)).await?;
-        Ok(Self { job, recipes, keys, start: Side::new(start, scope), target: Side::new(target, scope), is_root: None })
+        let [start, target] = [start, target].map(|state| Side::new(state, scope));
+        Ok(Self { job, recipes, keys, start, target, is_root: None, steps: 0 })
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Decision>, Failure> {
@@ -198,23 +195,6 @@ impl<'a> Plan<'a> {
             }
         }
         Ok(None)
-    }
-
-    /// Returns about as many decisions as the writer sends at once, or none at the end.
-    pub(super) async fn next_wave(&mut self) -> Result<Vec<Decision>, Failure> {
-        let mut decisions = Vec::new();
-        let mut bytes = 0;
-        while decisions.len() < WAVE_SIZE.operations
-            && bytes < WAVE_SIZE.bytes
-            && let Some(decision) = self.next().await?
-        {
-            bytes += match &decision {
-                Decision::Revert(step) => step.bytes(),
-                Decision::Leave(key, _) => key.len(),
-            };
-            decisions.push(decision);
-        }
-        Ok(decisions)
     }
 
     /// Returns `None` if the key needs no change.
@@ -249,7 +229,7 @@ impl<'a> Plan<'a> {
             None
         };
         if let Some(reason) = reason {
-            return Ok(Some(Decision::Leave(Bytes::copy_from_slice(&key), reason)));
+            return Ok(Some(Decision::Leave(key, reason)));
         }
 
         // The lock index counts acquisitions, and clients fence with it, so it must not fall.
@@ -261,9 +241,10 @@ impl<'a> Plan<'a> {
         });
 
         // Only a preview shows the value that is replaced.
-        let old = change.old.map(|kv| detached(kv, !self.job.args.yes));
-        let new = change.new.map(|kv| detached(kv, /* with_value */ true));
-        Ok(Some(Decision::Revert(Box::new(Step { change: Change { old, new }, flags }))))
+        let old = change.old.map(|kv| if self.job.args.yes { KeyValue { value: Bytes::new(), ..kv } } else { kv });
+        let step = Step { number: self.steps, change: Change { old, new: change.new }, flags };
+        self.steps += 1;
+        Ok(Some(Decision::Revert(Box::new(step))))
     }
 
     async fn is_root(&mut self) -> Result<bool, Failure> {

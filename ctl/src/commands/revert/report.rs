@@ -2,7 +2,7 @@
 //!
 //! The output of a preview is only that of `diff`, so its other messages go to the standard error.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, path::Path};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
@@ -50,14 +50,16 @@ struct Counts {
 pub(super) struct Report {
     style: Style,
     is_preview: bool,
-    /// Whether it undoes given revisions. The same command then resumes it.
-    is_undo: bool,
+    /// Whether `--undo` or `--resume` gives the revision at which it counts as begun.
+    began_earlier: bool,
     commands: Commands,
     began: i64,
     /// The revert has written nothing up to this revision.
     unwritten_until: i64,
     /// The flag that selects the same target again, after a space. It is empty if the arguments already do.
     target_flag: String,
+    /// The command that continues from the saved plan, once that has a file.
+    resume: Option<String>,
     expected_steps: u64,
     counts: Counts,
     /// The revision before the first write, and that of the last one.
@@ -70,11 +72,12 @@ impl Report {
         Ok(Self {
             style: Style::new(invocation, args.keys_only)?,
             is_preview: !args.yes,
-            is_undo: args.undo.is_some(),
+            began_earlier: args.undo.is_some() || args.resume.is_some(),
             commands,
             began: 0,
             unwritten_until: 0,
             target_flag: String::new(),
+            resume: None,
             expected_steps: 0,
             counts: Counts::default(),
             written: None,
@@ -91,14 +94,26 @@ impl Report {
         emit(if self.style.is_json { format!("{json}\n") } else { format!("{text}\n") }.as_bytes())
     }
 
-    pub(super) fn begin(&mut self, began: i64, current: i64) -> Result<(), Failure> {
+    pub(super) fn begin(&mut self, began: i64, unwritten_until: i64) -> Result<(), Failure> {
         self.began = began;
-        self.unwritten_until = if self.is_undo { current } else { began };
-        if self.is_preview || self.is_undo {
+        self.unwritten_until = unwritten_until;
+        if self.is_preview || self.began_earlier {
             return Ok(());
         }
-        let text = format!("Began at revision {began}. To resume after an interruption, add --began-at={began}.");
-        self.print(&text, &json!({ "began_at": began }))
+        self.print(&format!("Began at revision {began}."), &json!({ "began_at": began }))
+    }
+
+    pub(super) fn name_file(&mut self, path: &Path) {
+        let command = self.commands.resume(path);
+        self.progress.end();
+        eprintln!(
+            "A file holds the values until the revert has succeeded. To resume after an interruption:\n  {command}"
+        );
+        self.resume = Some(command);
+    }
+
+    pub(super) fn has_file(&self) -> bool {
+        self.resume.is_some()
     }
 
     pub(super) fn pin(&mut self, revision: i64) {
@@ -116,7 +131,7 @@ impl Report {
         *self.counts.left.entry(reason).or_default() += 1;
         let (name, explanation) = describe(reason);
         let key_text = display(key, self.style.hex);
-        let text = if self.is_undo && reason == Reason::ChangedSince {
+        let text = if self.began_earlier && reason == Reason::ChangedSince {
             format!("Left {key_text}: it changed again after revision {}", self.began)
         } else {
             format!("Left {key_text}: it {explanation}")
@@ -194,7 +209,7 @@ impl Report {
     pub(super) fn end(&self, is_complete: bool) -> Result<(), Failure> {
         self.progress.end();
         let Counts { restored, changed, deleted, already_reverted, left, transactions } = &self.counts;
-        if !is_complete && (self.is_preview || self.written.is_none()) {
+        if !is_complete && (self.is_preview || (self.written.is_none() && !self.has_file())) {
             return Ok(());
         }
 
@@ -207,7 +222,7 @@ impl Report {
             text += &format!(", {already_reverted} already reverted");
         }
         if self.is_preview {
-            let advice = if self.is_undo {
+            let advice = if self.began_earlier {
                 "To apply this, add --yes".to_owned()
             } else {
                 format!("To apply exactly this, add --yes {repeat_flags}")
@@ -216,7 +231,10 @@ impl Report {
         }
 
         text = format!("Keys: {text}. Transactions: {transactions}.");
-        if !is_complete && self.is_undo {
+        let resume = self.resume.as_ref().filter(|_| !is_complete);
+        if let Some(command) = resume {
+            text += &format!("\nThe revert is incomplete. To resume it:\n  {command}");
+        } else if !is_complete && self.began_earlier {
             text += "\nThe revert is incomplete. To resume it, run the same command again.";
         } else if !is_complete {
             text += &format!("\nThe revert is incomplete. To resume it, add {repeat_flags}.");
@@ -238,6 +256,7 @@ impl Report {
             "already_reverted": already_reverted,
             "left_by_reason": left_by_reason,
             "transactions": transactions,
+            "resume": resume,
             "undo": undo,
             "undo_is_exact": is_undo_exact,
         });

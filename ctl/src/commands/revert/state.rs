@@ -20,7 +20,7 @@ use conclave_storage::{
 };
 use conclave_wire::mvccpb::KeyValue;
 
-use super::{Commands, Job, PREVIEW_FIRST, Scope, backups, origin};
+use super::{Commands, Job, PREVIEW_FIRST, Scope, backups, origin, spool};
 use crate::{
     cli::{RestoreTarget, Revert},
     client::{Client, Fault},
@@ -53,6 +53,14 @@ fn local_file(args: &Revert) -> Option<PathBuf> {
 
 /// Checks that the arguments name exactly one target.
 pub(super) fn check_source(args: &Revert, commands: &Commands) -> Result<(), Failure> {
+    if args.resume.is_some() {
+        return if args.yes {
+            Ok(())
+        } else {
+            Err(Failure::bad_args("--resume needs --yes, because it has no preview"))
+        };
+    }
+
     let RestoreTarget { cluster_id, to_index, to_end, to_revision, to_time, .. } = &args.point;
     let has_point = to_index.is_some() || *to_end || to_revision.is_some() || to_time.is_some();
     let needs_backups = has_point || args.backup.is_some() || cluster_id.is_some();
@@ -85,7 +93,7 @@ impl State {
             return Ok(Self::Cluster { client: job.client.clone(), revision });
         }
 
-        let scratch = Scratch::create(&std::env::temp_dir())?;
+        let scratch = create_scratch()?;
         let (provenance, earlier_backup) = match local_file(args) {
             Some(file) => (scratch.restore_file(file).await?, None),
             None => backups::restore(job, &scratch).await?,
@@ -122,6 +130,13 @@ impl State {
             }
         }
     }
+}
+
+fn create_scratch() -> Result<Scratch, Failure> {
+    spool::directories().iter().find_map(|directory| Scratch::create(directory).ok()).ok_or_else(|| {
+        Failure::new(code::ERROR, "no directory is writable, so the stored state cannot be restored")
+            .hint("Set TMPDIR to a directory with space for all its data.")
+    })
 }
 
 /// The store of a restored member.

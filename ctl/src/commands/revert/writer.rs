@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use conclave_client::{Client, Error, Field, Get};
+use conclave_client::{Backoff, Client, Error, Field, Get};
 use conclave_wire::{
     etcdserverpb::{Compare, RequestOp, ResponseOp, TxnRequest, TxnResponse, response_op::Response},
     mvccpb::KeyValue,
@@ -17,17 +17,18 @@ use conclave_wire::{
 use futures::future::join_all;
 
 use super::{
-    Job, Totals,
+    Job,
     deletions::Deletions,
     plan::{Decision, Reason, Step, write},
     recipes::configuration_copy,
     report::Report,
+    saved::{Bookmark, SavedPlan},
 };
 use crate::{
     client::Fault,
     commands::{mirror::within_rate_quota, pages::USUAL_OPERATIONS},
     failure::{Failure, code},
-    print::quote,
+    print::{quote, warn},
     server_error::ServerError,
 };
 
@@ -36,7 +37,7 @@ const MAX_OPERATIONS: usize = 100_000;
 const MAX_BYTES: usize = 64 << 20;
 const MAX_WAVE_BATCHES: usize = 16;
 /// A wave is sent once the pending steps exceed both this and one transaction.
-pub(super) const WAVE_SIZE: Size = Size { operations: MAX_WAVE_BATCHES * USUAL_OPERATIONS, bytes: 4 << 20 };
+const WAVE_SIZE: Size = Size { operations: MAX_WAVE_BATCHES * USUAL_OPERATIONS, bytes: 4 << 20 };
 
 /// The condition that `key` was last written at `revision`, or is missing if that is 0.
 pub(super) fn is_modified_at(key: &Bytes, revision: i64) -> Compare {
@@ -90,9 +91,9 @@ pub(super) fn naming(key: &[u8], failure: Failure) -> Failure {
 }
 
 #[derive(Clone, Copy, Default)]
-pub(super) struct Size {
-    pub(super) operations: usize,
-    pub(super) bytes: usize,
+struct Size {
+    operations: usize,
+    bytes: usize,
 }
 
 impl Size {
@@ -136,7 +137,10 @@ pub(super) struct Writer<'a> {
     job: &'a Job,
     client: Client,
     /// `None` if no step creates a key.
-    deletions: Option<Deletions>,
+    deletions: Option<Deletions<'a>>,
+    bookmark: Bookmark,
+    /// Whether the plan outlasts this process.
+    has_file: bool,
     /// Its bytes are halved whenever the members refuse a transaction for its size.
     limit: Size,
     /// In key order.
@@ -150,16 +154,18 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// `totals` covers all steps that will be added.
-    pub(super) async fn connect(job: &'a Job, totals: &Totals) -> Result<Self, Fault> {
+    pub(super) async fn connect(job: &'a Job, plan: &SavedPlan) -> Result<Self, Failure> {
+        let totals = &plan.totals;
         let client = job.client.config.connect().await?;
         let (first_key, _) = job.scope.range();
-        let operations = operation_limit(&client, &first_key, totals.operations).await?;
+        let operations = operation_limit(&client, &first_key, totals.operations).await.map_err(Fault::from)?;
         let deletions = if totals.creates_keys { Some(Deletions::connect(job).await?) } else { None };
         Ok(Self {
             job,
             client,
             deletions,
+            bookmark: plan.bookmark()?,
+            has_file: plan.path.is_some(),
             limit: Size { operations, bytes: MAX_BYTES },
             pending: VecDeque::new(),
             pending_size: Size::default(),
@@ -170,14 +176,11 @@ impl<'a> Writer<'a> {
     }
 
     /// The last steps may stay pending until [`Self::finish`].
-    pub(super) async fn carry_out(&mut self, decisions: Vec<Decision>, report: &mut Report) -> Result<(), Failure> {
-        for decision in decisions {
-            match decision {
-                Decision::Revert(step) => self.add(*step, report).await?,
-                Decision::Leave(key, reason) => report.leave(&key, reason)?,
-            }
+    pub(super) async fn carry_out(&mut self, decision: Decision, report: &mut Report) -> Result<(), Failure> {
+        match decision {
+            Decision::Revert(step) => self.add(*step, report).await,
+            Decision::Leave(key, reason) => report.leave(&key, reason),
         }
-        Ok(())
     }
 
     /// The waves are boxed, or their large future would be copied for every step.
@@ -232,7 +235,7 @@ impl<'a> Writer<'a> {
         }
         self.pending_size.operations -= size.operations;
         self.pending_size.bytes -= size.bytes;
-        Batch { steps, may_have_written: self.job.args.began_at.is_some() }
+        Batch { steps, may_have_written: self.job.args.began_at.is_some() || self.job.args.resume.is_some() }
     }
 
     async fn apply_next_wave(&mut self, report: &mut Report) -> Result<(), Failure> {
@@ -242,6 +245,10 @@ impl<'a> Writer<'a> {
         }
         if let Some(deletions) = &mut self.deletions {
             deletions.forget_before(wave[0].steps[0].change.key());
+        }
+        // A key that was too large is unfinished: it fits once the members' limit is raised.
+        if self.too_large.is_none() {
+            self.bookmark.advance_to(&wave[0].steps[0]);
         }
 
         // After a check, a batch is repeated only without a key that has changed, or after another batch has committed.
@@ -302,7 +309,8 @@ impl<'a> Writer<'a> {
             let key = step.change.key();
             let current = responses.next().map_or_else(|| step.change.old.clone(), key_in);
             let has_same_revision = revision_of(current.as_ref()) == revision_of(step.change.old.as_ref());
-            if has_same_revision && !self.deletions.as_ref().is_some_and(|deletions| deletions.contains(key)) {
+            let was_deleted = self.deletions.as_ref().is_some_and(|deletions| deletions.contains(key));
+            if has_same_revision && !was_deleted && !self.bookmark.was_finished_earlier(&step) {
                 batch.steps.push(step);
                 continue;
             }
@@ -321,7 +329,7 @@ impl<'a> Writer<'a> {
     /// Writes the wave, and returns the batches that need another attempt.
     async fn commit(&mut self, wave: Vec<Batch>, is_checked: bool, report: &mut Report) -> Result<Vec<Batch>, Failure> {
         let _writing = self.job.writing.lock().await;
-        let outcomes = join_all(wave.iter().map(|batch| send(&self.client, batch.write_request()))).await;
+        let outcomes = join_all(wave.iter().map(|batch| self.send_write(batch))).await;
 
         let has_progress = outcomes.iter().flatten().any(|(response, _)| response.succeeded);
         let (mut committed, mut to_repeat, mut failed) = (Vec::new(), Vec::new(), Vec::new());
@@ -345,6 +353,20 @@ impl<'a> Writer<'a> {
         }
         failed.into_iter().try_for_each(|(batch, error)| self.split_if_too_large(batch, error, report))?;
         Ok(to_repeat)
+    }
+
+    /// Without a file, a revert that has filled the store waits for space. Its writes may have had the history compacted,
+    /// and the values would end with the process.
+    async fn send_write(&self, batch: &Batch) -> Result<(TxnResponse, i64), Error> {
+        let must_wait = !self.has_file && self.committed_batches > 0;
+        let mut backoff = Backoff::default();
+        loop {
+            match send(&self.client, batch.write_request()).await {
+                Err(error) if must_wait && error.is_quota_error() => warn(format_args!("{error}; waiting for space")),
+                outcome => return outcome,
+            }
+            backoff.wait().await;
+        }
     }
 
     /// Returns the steps of a batch that was too large to the pending ones. Fails with any other `error`.

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use conclave_tests::{client::TIMEOUT, process::Process};
 
-use super::{Site, last_json};
+use super::Site;
 
 #[tokio::test]
 async fn a_revert_is_one_transaction_if_the_limits_allow() -> Result<()> {
@@ -35,28 +35,6 @@ async fn a_revert_is_one_transaction_if_the_limits_allow() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_full_quota_stops_it_and_it_resumes_without_later_writes() -> Result<()> {
-    let site = Site::start(&[]).await?;
-    let earlier = site.fill("/app/", 300, 6).await?;
-    site.delete("/app/").await?;
-    site.run("quota set /app/ --keys=200").await?;
-
-    let line = format!("revert --prefix=/app/ --rev={earlier} --yes -w json");
-    let summary = last_json(&site.refuse(&line, &format!("Do not compact beyond revision {earlier}")).await?)?;
-    assert_eq!((&summary["complete"], &summary["restored"]), (&false.into(), &128.into()));
-
-    site.run("quota set /app/ --keys=400").await?;
-    site.run("alarm disarm").await?;
-    site.client.put("/app/000001", "later").await?;
-    site.delete("/app/000002").await?;
-    let summary = site.revert(&format!("--prefix=/app/ --rev={earlier} --began-at={}", summary["began_at"])).await?;
-    assert_eq!((&summary["already_reverted"], &summary["restored"]), (&126.into(), &172.into()));
-    assert_eq!(site.value("/app/000001").await?, Some("later".into()));
-    assert_eq!(site.value("/app/000002").await?, None);
-    Ok(())
-}
-
-#[tokio::test]
 async fn a_compaction_gets_advice_for_the_revision_that_is_gone() -> Result<()> {
     let site = Site::start(&[]).await?;
     let earlier = site.client.put("k", "right").await?;
@@ -71,7 +49,7 @@ async fn a_compaction_gets_advice_for_the_revision_that_is_gone() -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_compaction_during_the_run_stops_it_with_advice() -> Result<()> {
+async fn a_compaction_during_the_run_loses_nothing() -> Result<()> {
     let site = Site::start(&[]).await?;
     site.fill("A/", 200, 6).await?;
     // The lines for these keys fill the output pipe, which pauses the command until the test reads on.
@@ -84,10 +62,10 @@ async fn a_compaction_during_the_run_stops_it_with_advice() -> Result<()> {
     ensure!(lines.any(|line| line.starts_with("Left ")));
     site.run(&format!("compaction {}", site.revision().await?)).await?;
 
-    ensure!(lines.any(|line| line.starts_with("The revert is incomplete")));
+    ensure!(lines.any(|line| line.starts_with("Keys: 200 restored")));
     let errors = read_to_string(revert.stderr.take().context("no pipe")?)?;
-    ensure!(!revert.wait_within(TIMEOUT)?.success() && errors.contains("from a backup"), "{errors}");
-    assert_eq!(site.keys("").await?.len(), 128);
+    ensure!(revert.wait_within(TIMEOUT)?.success(), "{errors}");
+    assert_eq!(site.keys("").await?.len(), 200);
     Ok(())
 }
 

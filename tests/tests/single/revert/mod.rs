@@ -3,6 +3,7 @@
 mod diff;
 mod limits;
 mod origins;
+mod resuming;
 mod safety;
 mod scale;
 mod sources;

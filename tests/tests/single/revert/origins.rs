@@ -31,6 +31,7 @@ async fn compact(site: &Site) -> Result<()> {
 pub(super) async fn run_at(site: &Site, endpoint: &str, line: &str) -> Result<CommandOutput> {
     let mut command = Command::new(conclavectl()?);
     command.arg(format!("--endpoints={endpoint}")).args(line.split(' ')).current_dir(site.dir.path());
+    command.env("TMPDIR", site.temp_dir());
     run_async(command).await
 }
 

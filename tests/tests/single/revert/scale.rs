@@ -74,7 +74,11 @@ async fn deleted_keys_return_beside_other_clients(count: usize) -> Result<()> {
         let is_done = Cell::new(false);
         let revert = async {
             let began = kill_halfway(&site, &line, format!("{PREFIX}{:06}", count / 2), &has_begun).await?;
-            let resumed = site.command(&format!("{line} --began-at={began}"))?;
+            // A fast revert may have finished before the signal, and then has no file.
+            let resumed = match site.temporary_files()?.pop() {
+                Some(file) => site.command(&format!("revert --prefix=/app/ --yes --resume={}", file.display()))?,
+                None => site.command(&format!("{line} --began-at={began}"))?,
+            };
             let output = tokio::task::spawn_blocking(|| run_within(resumed, REVERT_TIMEOUT)).await??;
             is_done.set(true);
             ensure!(output.status.success(), "{}", output.stderr);

@@ -173,7 +173,8 @@ async fn the_temporary_directory_is_private_and_removed_after_a_signal() -> Resu
 
         child.signal(signal)?;
         assert_eq!(child.wait_within(Duration::from_secs(60))?.signal(), Some(signal.as_raw()));
-        assert_eq!(site.temporary_files()?.len(), usize::from(signal == Signal::KILL));
+        let directories = site.temporary_files()?.into_iter().filter(|path| path.is_dir());
+        assert_eq!(directories.count(), usize::from(signal == Signal::KILL));
     }
     Ok(())
 }

@@ -58,7 +58,7 @@ async fn a_failure_within_a_wave_reports_all_its_writes() -> Result<()> {
     site.run("quota set /app/0020 --keys=1").await?;
 
     let line = format!("revert --prefix=/app/ --rev={earlier} --yes -w json");
-    let summary = last_json(&site.refuse(&line, "Do not compact beyond").await?)?;
+    let summary = last_json(&site.refuse(&line, "Raise the quota").await?)?;
     assert_eq!(summary["restored"], site.keys("/app/").await?.len());
 
     site.run("quota set /app/0020 --keys=100").await?;
