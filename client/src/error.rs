@@ -58,8 +58,8 @@ pub enum Error {
     /// Nothing was added.
     #[error("the limit of {most} items is reached; finish or discard some first")]
     Full { most: u32 },
-    /// Nothing was appended.
-    #[error("partition {partition} is full, and the group {group:?} has not committed its oldest records")]
+    /// Nothing was appended. `group` is empty if the topic has no group.
+    #[error("partition {partition} is full, and {}", describe_reader(.group))]
     TopicFull { partition: u32, group: String },
     /// Ownership of a job, shard or partition was lost.
     #[error("another worker may have taken over; stop this work")]
@@ -77,6 +77,14 @@ pub enum Error {
     /// After [`resolve_in_doubt`](crate::commit::resolve_in_doubt) in a partition, or if a participant lost its data. It stays in the log.
     #[error("{id} has a different outcome at {participant} than in the log; repair the data manually")]
     Split { id: String, participant: String },
+}
+
+fn describe_reader(group: &str) -> String {
+    match group {
+        "" => "no group has read its records; start a consumer, or allow their loss with drop_unread (--drop-unread)"
+            .to_owned(),
+        _ => format!("the group {group:?} has not committed its oldest records"),
+    }
 }
 
 impl Error {

@@ -52,9 +52,13 @@ pub fn server_code(status: &Status) -> Code {
 /// oversized request has the same code and fails every time.
 #[must_use]
 pub fn is_quota_error(text: &str) -> bool {
-    const CAPACITY_ERRORS: [&str; 3] =
-        ["mvcc: database space exceeded", "conclave: a quota is used up", TOO_MANY_LEASES];
-    is_rate_error(text) || CAPACITY_ERRORS.iter().any(|part| text.contains(part))
+    const CAPACITY_ERRORS: [&str; 2] = ["mvcc: database space exceeded", TOO_MANY_LEASES];
+    is_rate_error(text) || is_prefix_quota_error(text) || CAPACITY_ERRORS.iter().any(|part| text.contains(part))
+}
+
+/// Whether an error's text reports a prefix that has reached its limit of keys or bytes.
+pub(crate) fn is_prefix_quota_error(text: &str) -> bool {
+    text.contains("conclave: a quota is used up")
 }
 
 /// Whether an error's text reports a quota that time alone clears.

@@ -14,11 +14,11 @@ use std::{
 use bytes::Bytes;
 use conclave_proto::etcdserverpb::{Compare, RequestOp, compare::CompareResult};
 
-use super::{Queue, record::JobRecord};
+use super::{Queue, record::JobRecord, sweep::delete_keys_of_idle_workers};
 use crate::{
     Error, Keys, State,
     clock::{MAX_TIMER, checked_wait},
-    store::{BackgroundTask, Lease, cancel_on, either, encode, millis, until_lost},
+    store::{BackgroundTask, Lease, cancel_on, either, encode, is_prefix_full, millis, until_lost},
     txn,
 };
 
@@ -159,8 +159,21 @@ impl Claim {
 
     /// Ends the claim. The job is requeued after `delay_ms`, or becomes a dead letter if it has had `max_attempts`.
     async fn abandon(&self, reason: &str, delay_ms: u64, max_attempts: u32) -> Result<(), Error> {
-        let next = self.record.clone().after_failure(&self.queue.prefix, reason, delay_ms, max_attempts);
-        self.write(vec![txn::delete(Keys::one(self.key())), next]).await
+        let writes = |reason: &str| {
+            let next = self.record.clone().after_failure(&self.queue.prefix, reason, delay_ms, max_attempts);
+            vec![txn::delete(Keys::one(self.key())), next]
+        };
+
+        let mut outcome = self.write(writes(reason)).await;
+        // Under a full quota, a dead letter may have no space for its reason.
+        for reason in [reason, ""] {
+            if !outcome.as_ref().is_err_and(is_prefix_full) {
+                break;
+            }
+            delete_keys_of_idle_workers(&self.queue.prefix).await?;
+            outcome = self.write(writes(reason)).await;
+        }
+        outcome
     }
 
     /// Returns the writes that delete the claim and the job's body.

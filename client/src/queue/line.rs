@@ -62,7 +62,7 @@ impl Place {
         let mut place = Self { prefix: prefix.clone(), lease, key: key.clone(), state: State::Entering };
 
         let is_not_abandoned = txn::none_written_after(Keys::one(worker_key(prefix, lease)), revision);
-        let written = prefix.write(vec![is_not_abandoned], vec![txn::put_on(lease, key, "")]).await;
+        let written = prefix.without_reserve().write(vec![is_not_abandoned], vec![txn::put_on(lease, key, "")]).await;
         match written {
             Ok(Some(_)) => place.state = State::Entered,
             Ok(None) | Err(Error::Refused { .. }) => place.state = State::Outside,

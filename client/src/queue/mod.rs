@@ -21,6 +21,7 @@
 //! - A claim is revoked when its session ends, or when another worker has seen it unchanged for its full visibility
 //!   timeout. That worker uses only its own clock, so clocks need not agree.
 //! - The queue holds at most `max_jobs` jobs, including dead letters. Lowering that limit deletes none.
+//! - A put leaves space for a claim under a prefix quota, and each later move of a job frees about as much as it takes.
 //!
 //! Guarantees, costs and failures: `docs/clients/recipes.md`.
 
@@ -53,6 +54,8 @@ use crate::{
 const RECIPE: &str = "queue";
 /// Every `put` that adds jobs writes this empty key, so its version counts the batches.
 const BATCHES_KEY: &str = "batches";
+/// A worker's first claim adds the claim's key and the worker's.
+const RESERVED_KEYS: u32 = 2;
 
 /// Settings shared by all users of a queue. They are stored with it, and running clients follow a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -159,7 +162,7 @@ impl Queue {
 
         let prefix = KeyPrefix::new(store, name);
         let options = prefix.configure(RECIPE, None, change_and_check).await?;
-        Ok(Self { prefix, options })
+        Ok(Self { prefix: prefix.with_reserve(), options })
     }
 
     /// Opens an existing queue.
@@ -168,7 +171,7 @@ impl Queue {
     /// [`Error::NoSuch`] if it was not declared, or [`Error::Foreign`].
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
         let prefix = KeyPrefix::new(store, name);
-        Ok(Self { options: prefix.settings(RECIPE).await?, prefix })
+        Ok(Self { options: prefix.settings(RECIPE).await?, prefix: prefix.with_reserve() })
     }
 
     /// Returns the options as they were when the queue was opened. Puts and claims always apply the current ones.
@@ -229,11 +232,13 @@ impl Queue {
             txn::read(prefix.one(BATCHES_KEY)),
             txn::count(prefix.all("job/")),
             dedup_keys.read_expired(),
+            prefix.read_reserve(),
         ];
         reads.extend(jobs.iter().filter_map(|job| Some(dedup_keys.read(job.key.as_ref()?))));
         let (responses, _) = prefix.read_each(reads).await?;
         let mut responses = responses.into_iter();
-        let [about, batches, stored_jobs, expired] = std::array::from_fn(|_| responses.next().unwrap_or_default());
+        let [about, batches, stored_jobs, expired, reserve] =
+            std::array::from_fn(|_| responses.next().unwrap_or_default());
         let options = self.options_in(&about)?;
         dedup_keys.delete_expired(&expired).await?;
 
@@ -279,7 +284,7 @@ impl Queue {
         let max_version = batch_number + room_left / MAX_BATCH as i64;
         conditions.push(txn::written_at_most(prefix.key(BATCHES_KEY), max_version));
         writes.push(txn::put(prefix.key(BATCHES_KEY), ""));
-        Ok(prefix.write(conditions, writes).await?.map(|_| ids))
+        Ok(prefix.add_work(&reserve, RESERVED_KEYS, conditions, writes).await?.map(|_| ids))
     }
 
     /// Completes and deletes up to [`MAX_BATCH`] jobs.

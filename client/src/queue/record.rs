@@ -17,7 +17,7 @@ pub(super) struct JobRecord {
     pub(super) priority: u8,
     /// Claims so far.
     pub(super) attempts: u32,
-    /// Why the last attempt failed.
+    /// Why the last attempt of a dead letter failed.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) why: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -52,10 +52,12 @@ impl JobRecord {
 
     /// Returns the write that requeues the job or makes it a dead letter.
     pub(super) fn after_failure(self, prefix: &KeyPrefix, reason: &str, delay_ms: u64, max_attempts: u32) -> RequestOp {
-        let record = Self { why: reason.chars().take(MAX_REASON_CHARS).collect(), claim: None, ..self };
+        // A requeued job must not grow, or failures could fill a quota.
+        let mut record = Self { why: String::new(), claim: None, ..self };
         if record.attempts < max_attempts {
             return record.enqueue(prefix, delay_ms);
         }
+        record.why = reason.chars().take(MAX_REASON_CHARS).collect();
         txn::put(prefix.key(format_args!("dead/{}", record.id)), encode(&record))
     }
 }

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     Error, Keys,
-    store::{KeyPrefix, MAX_BATCH, decode},
+    store::{KeyPrefix, MAX_BATCH, decode, is_prefix_full},
     txn,
 };
 
@@ -102,7 +102,7 @@ impl Sweeper {
         loop {
             moves.extend(self.revocations(queue, &claimed.kvs, &workers.kvs, &mut next_first_seen_ms, &mut view)?);
             for batch in std::mem::take(&mut moves).chunks(MAX_BATCH) {
-                prefix.write_each(batch.to_vec()).await?;
+                move_jobs(prefix, batch).await?;
                 view.has_moved_jobs = true;
             }
 
@@ -161,6 +161,34 @@ impl Sweeper {
         }
         Ok(writes)
     }
+}
+
+/// A prefix quota counts all new keys of a transaction, so it may allow only one move at a time.
+async fn move_jobs(prefix: &KeyPrefix, moves: &[RequestOp]) -> Result<(), Error> {
+    match prefix.write_each(moves.to_vec()).await {
+        Err(error) if moves.len() > 1 && is_prefix_full(&error) => {}
+        outcome => return outcome.map(drop),
+    }
+    for one_move in moves {
+        prefix.write_each(vec![one_move.clone()]).await?;
+    }
+    Ok(())
+}
+
+/// Frees the space that workers without a claim take under a prefix quota. They write their keys again when they need them.
+pub(super) async fn delete_keys_of_idle_workers(prefix: &KeyPrefix) -> Result<(), Error> {
+    let reads = [txn::first(prefix.all("claimed/"), PAGE_RECORDS), txn::read(prefix.between("worker/", LINE))];
+    let ([claimed, workers], revision) = prefix.read(reads).await?;
+    let mut busy = BTreeSet::new();
+    for kv in &claimed.kvs {
+        busy.insert(decode::<JobRecord>(kv)?.claim.unwrap_or_default().lease);
+    }
+
+    // A claim that this has not read would expire with its worker's key.
+    let idle = workers.kvs.iter().filter(|kv| !claimed.more && !busy.contains(&kv.lease));
+    let deletions = idle.take(MAX_BATCH).map(|kv| txn::delete(Keys::one(kv.key.clone()))).collect();
+    let has_no_new_claim = txn::none_written_after(prefix.all("claimed/"), revision);
+    prefix.write_each(vec![txn::when(vec![has_no_new_claim], deletions), txn::delete(prefix.all(LINE))]).await.map(drop)
 }
 
 /// Lengthens a timeout so that it ends here no earlier than on the clock of the claim's holder, which may be 0.1%

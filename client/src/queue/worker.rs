@@ -15,11 +15,11 @@ use super::{
     contention::Contention,
     line::{LINE, Place, Position, worker_key},
     record::JobRecord,
-    sweep::{Sweeper, View},
+    sweep::{Sweeper, View, delete_keys_of_idle_workers},
 };
 use crate::{
     Error, Keys,
-    store::{Attempts, Lease, cancel_on, until_protected},
+    store::{Attempts, Lease, cancel_on, is_prefix_full, until_protected},
     txn,
 };
 
@@ -59,6 +59,16 @@ impl Worker {
     /// [`Error::SessionLost`], [`Error::Foreign`], or any request error.
     pub async fn claim(&mut self, max: usize) -> Result<Vec<Claim>, Error> {
         txn::check_batch(max)?;
+        match self.wait_and_claim(max).await {
+            Err(error) if is_prefix_full(&error) => {}
+            outcome => return outcome,
+        }
+        // A full prefix quota leaves space for only one claim.
+        delete_keys_of_idle_workers(&self.queue.prefix).await?;
+        self.wait_and_claim(1).await
+    }
+
+    async fn wait_and_claim(&mut self, max: usize) -> Result<Vec<Claim>, Error> {
         loop {
             // An unprotected claim would only cost the job an attempt.
             until_protected(&*self.queue.prefix.store, &*self.lease).await?;
@@ -89,6 +99,15 @@ impl Worker {
     /// Same as [`Worker::claim`], or [`Error::Contended`].
     pub async fn try_claim(&mut self, max: usize) -> Result<Vec<Claim>, Error> {
         txn::check_batch(max)?;
+        match self.claim_ready(max).await {
+            Err(error) if is_prefix_full(&error) => {}
+            outcome => return outcome,
+        }
+        delete_keys_of_idle_workers(&self.queue.prefix).await?;
+        self.claim_ready(1).await
+    }
+
+    async fn claim_ready(&mut self, max: usize) -> Result<Vec<Claim>, Error> {
         let mut retries = Attempts::default();
         loop {
             let (ready, _) = self.read_ready(max).await?;
@@ -224,7 +243,7 @@ impl Worker {
         let key = worker_key(prefix, lease);
         success.push(txn::when(vec![txn::written_at(key.clone(), 0)], vec![txn::put_on(lease, key, "")]));
         let sent_ms = prefix.store.steady_ms();
-        let response = prefix.store.write(TxnRequest { success, ..Default::default() }).await?;
+        let response = prefix.send(TxnRequest { success, ..Default::default() }).await?;
         // The revision of the write is the fencing token of all these claims.
         let token = response.header.unwrap_or_default().revision;
 

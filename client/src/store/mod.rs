@@ -15,6 +15,7 @@
 mod idempotency;
 mod nesting;
 mod prefix;
+mod reserve;
 
 use std::{
     pin::Pin,
@@ -25,6 +26,7 @@ use conclave_proto::etcdserverpb::{RequestOp, TxnRequest, TxnResponse};
 pub(crate) use idempotency::IdempotencyKeys;
 pub(crate) use nesting::Layout;
 pub(crate) use prefix::{Attempts, KeyPrefix, check_name, decode, decode_settings, encode, millis, require};
+pub(crate) use reserve::is_prefix_full;
 use tokio::sync::oneshot;
 
 use crate::{Backoff, Bytes, Client, Error, KeyValue, Keys, Session, State, clock, txn};

@@ -21,7 +21,7 @@ const PAGE_KEYS: u32 = 1_000;
 const MAX_CHECKED_NAMES: usize = 4_096;
 /// The segments that follow a declared recipe's name in its keys (`docs/clients/recipe-keys.md`).
 const SECTIONS: &str = "about batches claimed dead extent forget group job key last later office offset open owner \
-                        paid placement plan ready record runs void worker";
+                        paid placement plan ready record reserve runs void worker";
 
 /// Returns whether a path, relative to a declared recipe's name, can collide with that recipe's keys.
 fn is_reserved(path: &str) -> bool {

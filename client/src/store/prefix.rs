@@ -39,18 +39,20 @@ fn layout_version(settings: &serde_json::Value) -> u32 {
 pub(crate) struct KeyPrefix {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) name: Arc<str>,
+    /// The keys to delete if a prefix quota refuses a write.
+    pub(super) reserve: Option<Keys>,
 }
 
 debug_fields!(KeyPrefix { name: name });
 
 impl KeyPrefix {
     pub(crate) fn new(store: &(impl Store + Clone), name: &str) -> Self {
-        Self { store: Arc::new(store.clone()), name: name.into() }
+        Self { store: Arc::new(store.clone()), name: name.into(), reserve: None }
     }
 
     /// Returns the prefix of a recipe that is a part of this one.
     pub(crate) fn below(&self, rest: impl Display) -> Self {
-        Self { store: Arc::clone(&self.store), name: format!("{}/{rest}", self.name).into() }
+        Self { name: format!("{}/{rest}", self.name).into(), ..self.clone() }
     }
 
     pub(crate) fn key(&self, rest: impl Display) -> Bytes {
@@ -106,7 +108,7 @@ impl KeyPrefix {
 
     /// Writes conditionally, returning the revision if the conditions held.
     pub(crate) async fn write(&self, compare: Vec<Compare>, success: Vec<RequestOp>) -> Result<Option<i64>, Error> {
-        let response = self.store.write(TxnRequest { compare, success, failure: Vec::new() }).await?;
+        let response = self.send(TxnRequest { compare, success, failure: Vec::new() }).await?;
         Ok(response.succeeded.then(|| response.header.unwrap_or_default().revision))
     }
 
@@ -118,7 +120,7 @@ impl KeyPrefix {
 
     /// Runs several [`txn::when`] operations in one transaction. Returns whether each succeeded, and the revision.
     pub(crate) async fn write_each(&self, success: Vec<RequestOp>) -> Result<(Vec<bool>, i64), Error> {
-        let response = self.store.write(TxnRequest { success, ..Default::default() }).await?;
+        let response = self.send(TxnRequest { success, ..Default::default() }).await?;
         let succeeded = response
             .responses
             .iter()

@@ -14,8 +14,9 @@ use crate::{
 
 /// How far the groups have read one partition.
 pub(super) struct Readers {
-    /// The lowest committed offset and its group, unless there is no group.
-    pub(super) slowest: Option<(u64, String)>,
+    /// The lowest committed offset and its group. Without a group, it is 0 and an empty name: the first group needs all
+    /// records.
+    pub(super) slowest: (u64, String),
     /// Fails if a consumer has joined since, because its group may be new.
     pub(super) are_unchanged: Compare,
 }
@@ -36,7 +37,7 @@ impl Topic {
             }
         }
 
-        let slowest = committed.into_iter().map(|(group, offset)| (offset, group.to_owned())).min();
+        let slowest = committed.into_iter().map(|(group, offset)| (offset, group.to_owned())).min().unwrap_or_default();
         Ok(Readers { slowest, are_unchanged: txn::none_written_after(prefix.all("group/"), revision) })
     }
 

@@ -19,8 +19,8 @@
 //!
 //! - A partition's offsets have no gaps and are never reused.
 //! - Only a partition's owner can commit, and only records that it received.
-//! - Retention deletes no record that a group has yet to commit, unless [`TopicOptions::drop_unread`] allows that.
-//!   The group's consumer then gets an error.
+//! - Retention deletes a record only if the topic has a group, and every group has committed the record.
+//!   [`TopicOptions::drop_unread`] lifts that rule, and a consumer that misses records then gets an error.
 //!
 //! Guarantees, costs, failures, and when to use Kafka instead: `docs/clients/recipes.md`.
 
@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Compare, Error, Keys,
     placement::{check_slots, slot_of},
-    store::{Attempts, KeyPrefix, MAX_BATCH_BYTES, Store, decode, decode_settings, encode, require},
+    store::{Attempts, KeyPrefix, MAX_BATCH_BYTES, Store, decode, decode_settings, encode, is_prefix_full, require},
     txn,
 };
 
@@ -57,8 +57,8 @@ pub struct TopicOptions {
     pub keep_bytes: u64,
     /// Retention time. Defaults to one week.
     pub keep_ms: u64,
-    /// Whether the limits also drop records that a group has not committed. Otherwise an append that would need to
-    /// fails with [`Error::TopicFull`].
+    /// Whether the limits also drop records that a group has not committed, or of a topic without a group. Otherwise
+    /// an append that would need to fails with [`Error::TopicFull`].
     ///
     /// The default, `None`, keeps the setting of an existing topic. A new one then drops such records only if one of its
     /// limits is below the default.
@@ -144,7 +144,7 @@ impl Topic {
         let prefix = KeyPrefix::new(store, name);
         let immutable_field = Some("partitions");
         let options = prefix.configure(RECIPE, immutable_field, change_and_check).await?;
-        Ok(Self { prefix, options })
+        Ok(Self { prefix: prefix.with_reserve(), options })
     }
 
     /// Opens an existing topic.
@@ -154,7 +154,7 @@ impl Topic {
     pub async fn open(store: &(impl Store + Clone), name: &str) -> Result<Self, Error> {
         let prefix = KeyPrefix::new(store, name);
         let options: TopicOptions = prefix.settings(RECIPE).await?;
-        check_slots("partitions", options.partitions).map(|()| Self { prefix, options })
+        check_slots("partitions", options.partitions).map(|()| Self { prefix: prefix.with_reserve(), options })
     }
 
     /// Returns the options as they were when the topic was opened. Appends always apply the current limits.
@@ -202,8 +202,8 @@ impl Topic {
         let mut attempts = Attempts::default();
         loop {
             // With the limits that it read on open, a running producer would delete what a raised limit should keep.
-            let ([extent, about], _) =
-                prefix.read([prefix.one(&extent_suffix), prefix.one("about")].map(txn::read)).await?;
+            let reads = [txn::read(prefix.one(&extent_suffix)), txn::read(prefix.one("about")), prefix.read_reserve()];
+            let ([extent, about, reserve], _) = prefix.read(reads).await?;
             let limits = about.kvs.first().map(decode_settings).transpose()?.unwrap_or(self.options);
             let mod_revision = extent.kvs.first().map_or(0, |kv| kv.mod_revision);
             let mut extent = extent.kvs.first().map(decode::<Extent>).transpose()?.unwrap_or_default();
@@ -212,29 +212,34 @@ impl Topic {
             let addition =
                 Addition { records: records.len() as u64, bytes: bytes as u64, now_ms: prefix.store.wall_ms() };
             let same_groups = self.apply_retention(partition, &mut extent, addition, &limits).await?;
-            extent.append(addition, &limits);
-            if extent.offsets() == before {
-                // Nothing to append or to drop.
+            let dropped = before.start..extent.offsets().start;
+            if records.is_empty() && dropped.is_empty() {
                 return Ok(before.end);
             }
 
             // The records and the extent change together, unless another producer came first.
-            let put =
-                |(offset, record): (_, &Record)| txn::put(self.record_key(partition, offset), record.encode_to_vec());
-            let mut writes: Vec<_> = (before.end..).zip(records).map(put).collect();
-            writes.push(txn::put(prefix.key(&extent_suffix), encode(&extent)));
-            let dropped = before.start..extent.offsets().start;
             let mut conditions = vec![txn::written_at(prefix.key(&extent_suffix), mod_revision)];
-            if !dropped.is_empty() {
+            let deletion = (!dropped.is_empty()).then(|| txn::delete(self.record_keys(partition, dropped)));
+            if deletion.is_some() {
                 // A delayed write must not delete records after their limit was raised.
                 conditions
                     .push(txn::written_at(prefix.key("about"), about.kvs.first().map_or(0, |kv| kv.mod_revision)));
                 conditions.extend(same_groups);
-                writes.push(txn::delete(self.record_keys(partition, dropped)));
             }
-            let is_committed = prefix.write(conditions, writes).await?.is_some();
-            if is_committed {
-                return Ok(before.end);
+            let put_extent = |extent: &Extent| txn::put(prefix.key(&extent_suffix), encode(extent));
+            let trim_only = deletion.clone().map(|deletion| vec![put_extent(&extent), deletion]);
+            extent.append(addition, &limits);
+            let put =
+                |(offset, record): (_, &Record)| txn::put(self.record_key(partition, offset), record.encode_to_vec());
+            let writes = (before.end..).zip(records).map(put).chain([put_extent(&extent)]).chain(deletion).collect();
+
+            let reserved_keys = if records.is_empty() { 0 } else { self.keys_per_group() };
+            match (prefix.add_work(&reserve, reserved_keys, conditions.clone(), writes).await, trim_only) {
+                (Ok(Some(_)), _) => return Ok(before.end),
+                (Ok(None), _) => {}
+                // A prefix quota does not subtract the deletion, so that must come first.
+                (Err(error), Some(writes)) if is_prefix_full(&error) => _ = prefix.write(conditions, writes).await?,
+                (Err(error), _) => return Err(error),
             }
             attempts.back_off(&*prefix.store).await?;
         }
@@ -253,7 +258,6 @@ impl Topic {
         let needs_groups = limits.drop_unread == Some(false) && extent.next_drop(addition, limits) > 0;
         let readers = if needs_groups { Some(self.readers(partition).await?) } else { None };
         let (slowest, same_groups) = readers.map(|readers| (readers.slowest, readers.are_unchanged)).unzip();
-        let slowest = slowest.flatten();
 
         extent.apply_retention(addition, limits, slowest.as_ref().map_or(u64::MAX, |(committed, _)| *committed));
         match slowest {
@@ -262,6 +266,11 @@ impl Topic {
             }
             _ => Ok(same_groups),
         }
+    }
+
+    /// A group with one consumer has a plan and that consumer's key, and an owner and an offset for each partition.
+    fn keys_per_group(&self) -> u32 {
+        2 + 2 * self.options.partitions
     }
 
     /// Reads up to `max` records from `offset`, without a consumer group. The result is empty at the partition's end.

@@ -182,7 +182,7 @@ pub(crate) enum Topic {
         /// Maximum age of a record [new topic: 168h]
         #[arg(long, value_parser = value::duration)]
         keep_for: Option<Duration>,
-        /// Also drop records that a group has not committed, instead of refusing appends [new topic: true if a limit is lowered]
+        /// Also drop records that a group has not committed, or that no group reads, instead of refusing appends [new topic: true if a limit is lowered]
         #[arg(long, default_missing_value = "true", num_args = 0..=1, require_equals = true, value_parser = value::boolean)]
         drop_unread: Option<bool>,
     },

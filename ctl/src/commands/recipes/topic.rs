@@ -84,7 +84,10 @@ async fn append(context: &RecipeContext, name: &str, key: Bytes, value: Option<O
 }
 
 fn append_failure(topic: &str, error: Error) -> Failure {
-    let Error::TopicFull { group, .. } = &error else { return error.into() };
+    let group = match &error {
+        Error::TopicFull { group, .. } if !group.is_empty() => group,
+        _ => return error.into(),
+    };
     let [topic, group] = [topic, group].map(|name| shell_word(name.as_bytes()));
     Failure::from(error).hint(format!(
         "Run the group's consumers, or raise the topic's limits. If the group is no longer needed, run \

@@ -131,8 +131,11 @@ async fn a_new_topic_keeps_records_until_each_group_has_committed_them() -> Resu
         shell.run("ctl topic create t --partitions=1 --keep-for=720h; ctl topic create t --keep-records=4")?;
         let offsets = || shell.run("ctl topic status t");
 
-        // Without a group, the limits apply.
-        shell.run("for n in $(seq 6); do ctl topic append t k $n; done")?;
+        // Without a group, it drops records only on request.
+        shell.refuse("for n in $(seq 5); do ctl topic append t k $n; done", "--drop-unread")?;
+        assert_eq!(offsets()?, "partition=0 first=0 end=4");
+        shell.run("ctl topic create t --drop-unread; for n in 5 6; do ctl topic append t k $n; done")?;
+        shell.run("ctl topic create t --drop-unread=false")?;
         assert_eq!(offsets()?, "partition=0 first=2 end=6");
 
         // One group has committed a record. The other has only chosen its start.

@@ -11,6 +11,7 @@ mod counting;
 mod link;
 mod locking;
 mod queues;
+mod quotas;
 mod settings;
 mod sharing;
 mod steps;
@@ -171,6 +172,7 @@ recipes! {
     queues::all_claims_of_a_dead_worker_are_requeued,
     queues::an_empty_queue_costs_nothing,
     queues::a_group_consumes_in_order_with_minimal_rebalancing,
+    queues::a_topic_keeps_all_records_for_its_first_group,
     queues::a_group_that_has_only_joined_holds_back_producers,
     queues::a_consumer_overtaken_by_retention_is_notified,
     workers::ten_times_the_workers_cost_at_most_twice_the_requests,

@@ -179,6 +179,24 @@ pub(crate) async fn a_group_consumes_in_order_with_minimal_rebalancing(store: St
     assert_eq!(*handled.borrow(), [36; PARTITIONS]);
 }
 
+pub(crate) async fn a_topic_keeps_all_records_for_its_first_group(store: Store) {
+    let options =
+        TopicOptions { partitions: 1, keep_records: 2, keep_ms: 1, drop_unread: Some(false), ..Default::default() };
+    let (topic, record) = (Topic::declare(&store.client, "t", options).await.unwrap(), [Record::new("k", "v")]);
+    for offset in 0..2 {
+        assert_eq!(topic.append(0, &record).await.unwrap(), offset);
+    }
+    let refusal = topic.append(0, &record).await.unwrap_err();
+    assert!(matches!(refusal, Error::TopicFull { .. }) && refusal.to_string().contains("--drop-unread"), "{refusal}");
+    topic.trim().await.unwrap();
+
+    let batch = topic.consumer(&store.long_session().await, "g", "c").await.unwrap().poll(9).await.unwrap();
+    assert_eq!((batch.offset, batch.records.len()), (0, 2));
+
+    Topic::configure(&store.client, "t", |options| options.drop_unread = Some(true)).await.unwrap();
+    assert_eq!(topic.append(0, &record).await.unwrap(), 2);
+}
+
 pub(crate) async fn a_group_that_has_only_joined_holds_back_producers(store: Store) {
     let options = TopicOptions { partitions: 1, keep_records: 2, drop_unread: Some(false), ..Default::default() };
     let (topic, session) = (Topic::declare(&store.client, "t", options).await.unwrap(), store.long_session().await);
