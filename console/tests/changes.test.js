@@ -300,7 +300,7 @@ test("a new key's lease is revoked after a refusal, and kept after a lost respon
 
 test("a permission for all keys is replaced only with consent", async () => {
   await ctl("role add wide");
-  await cluster.ctl(["role", "grant-permission", "wide", "--prefix", "readwrite", ""]);
+  await cluster.ctl(["role", "grant-permission", "wide", "--from-key", "readwrite", ""]);
   await tab.visit("role?name=wide");
   await tab.click("Grant permission");
   await tab.submitDialog();

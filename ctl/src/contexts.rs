@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     cli::{DEFAULT_ENDPOINT, FlagSource, Globals},
     failure::{Failure, code},
+    input,
     print::warn,
 };
 
@@ -117,7 +118,10 @@ impl Secret {
     /// Fails if the file or command yields no password.
     pub(crate) fn read(&self) -> Result<String, Failure> {
         let (contents, from) = match self {
-            Self::PasswordFile(path) => (fs::read(path), path.display().to_string()),
+            Self::PasswordFile(path) => {
+                let contents = fs::File::open(path).and_then(|file| input::read_all(file, input::MAX_PASSWORD_BYTES));
+                (contents, path.display().to_string())
+            }
             Self::PasswordCommand(command) => {
                 let output = crate::supervisor::run(&["sh".into(), "-c".into(), command.into()], |shell| {
                     shell.stdout(Stdio::piped());

@@ -149,7 +149,8 @@ pub(crate) enum Role {
     #[command(after_help = "\
 Examples:
   conclavectl role grant-permission front read config/ --prefix
-  conclavectl role grant-permission front readwrite a c       from a up to, not including, c")]
+  conclavectl role grant-permission front readwrite a c       from a up to, not including, c
+  conclavectl role grant-permission backup read --from-key ''  every key")]
     GrantPermission {
         /// TYPE is read, write or readwrite
         #[arg(value_name = "ROLE TYPE KEY [END]")]

@@ -63,6 +63,11 @@ const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 /// The default request size limit of etcd's client.
 const MAX_SEND: usize = 2 << 20;
 
+/// Returns how much input can still fit in a request. An escape such as `\x00` takes four bytes for one.
+pub(crate) fn max_input_bytes(globals: &Globals) -> u64 {
+    globals.max_request_bytes.max(MAX_SEND as i64).unsigned_abs().saturating_mul(4)
+}
+
 /// How to reach members, from the global flags.
 #[derive(Clone)]
 pub(crate) struct Config {

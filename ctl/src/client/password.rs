@@ -1,9 +1,11 @@
 //! Prompts for a password without echo.
 
-use std::io::{self, BufRead, IsTerminal};
+use std::io::{self, IsTerminal};
 
 use crossterm::terminal;
 use rpassword::ConfigBuilder;
+
+use crate::input::{MAX_PASSWORD_BYTES, content, read_line};
 
 /// Reads a password from the terminal without echo, or a line from redirected standard input.
 pub(crate) fn prompt(prompt: &str) -> io::Result<String> {
@@ -27,9 +29,9 @@ pub(crate) fn prompt(prompt: &str) -> io::Result<String> {
 }
 
 fn line() -> io::Result<String> {
-    let mut text = String::new();
-    if io::stdin().lock().read_line(&mut text)? == 0 {
+    let line = read_line(io::stdin().lock(), MAX_PASSWORD_BYTES)?;
+    if line.is_empty() {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    Ok(String::from_utf8_lossy(crate::input::content(text.as_bytes())).into_owned())
+    String::from_utf8(content(&line).to_vec()).map_err(|_| io::Error::other("it is not UTF-8 text"))
 }

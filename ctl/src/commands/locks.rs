@@ -2,23 +2,29 @@
 //!
 //! A lock is a queue of the keys under `NAME/`. Its first `holders` entries hold it, and the others wait. A response
 //! may list fewer entries than the queue's `length`, which is itself only a lower bound if `truncated` is set.
-//! A Consul lock is a single key, and has no queue.
+//! A Consul lock is a single key, and has no queue. Each contender for a Consul semaphore locks a key of its own, and
+//! the key `.lock` beside it lists the holders.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use chrono::{DateTime, SecondsFormat, Utc};
-use conclave_wire::conclave::admin::v1::{
-    ConsulLock, ListLocksRequest, LockClient, LockEntry, QueueEntry, inspect_client::InspectClient,
+use conclave_registry::consul_records::Table;
+use conclave_wire::{
+    conclave::admin::v1::{
+        ConsulLock, ListLocksRequest, LockClient, LockEntry, QueueEntry, inspect_client::InspectClient,
+    },
+    etcdserverpb::{RangeRequest, kv_client::KvClient},
 };
 use serde_json::{Value, json};
 
 use super::{Invocation, bytes, rpc, session::is_foreign};
 use crate::{
     cli::{Globals, Locks},
-    client::Repeat,
+    client::{Client, Repeat},
     failure::Failure,
     print::{Format, draw, duration, emit, escaped_json, quote, warn},
+    server_error::{Kind, ServerError},
 };
 
 pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
@@ -30,6 +36,7 @@ pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
     };
     let name = args.name.map(bytes);
     let Listing { locks, consul_locks, cut_leases } = list(&invocation, name.as_deref()).await?;
+    let consul_locks = with_holding(invocation.client(), consul_locks).await?;
 
     let text = match (&locks[..], name) {
         _ if is_json => {
@@ -98,6 +105,38 @@ async fn list(invocation: &Invocation, name: Option<&[u8]>) -> Result<Listing, F
     Ok(Listing { locks: locks.into_values().collect(), ..listing })
 }
 
+/// A Consul lock, and whether its session holds rather than waits. That is `None` if the user may not read it.
+type ConsulEntry = (ConsulLock, Option<bool>);
+
+async fn with_holding(mut client: Client, locks: Vec<ConsulLock>) -> Result<Vec<ConsulEntry>, Failure> {
+    let mut entries = Vec::new();
+    for lock in locks {
+        let holds = match lock.key.strip_suffix(lock.session.as_bytes()).filter(|prefix| prefix.ends_with(b"/")) {
+            None => Some(true),
+            Some(prefix) => {
+                let request =
+                    RangeRequest { key: Table::Values.key([prefix, b".lock"].concat()), ..Default::default() };
+                match rpc!(client, Repeat::Yes, KvClient.range, request) {
+                    Ok(found) => Some(found.kvs.first().is_none_or(|kv| is_holder(&kv.value, &lock.session))),
+                    Err(fault) if fault.is(Kind::PermissionDenied) => None,
+                    Err(fault) => return Err(fault.into()),
+                }
+            }
+        };
+        entries.push((lock, holds));
+    }
+    Ok(entries)
+}
+
+/// Consul's library stores the holders in an object, and its guide in an array. Any other value is no semaphore.
+fn is_holder(semaphore: &[u8], session: &str) -> bool {
+    match &serde_json::from_slice::<Value>(semaphore).unwrap_or_default()["Holders"] {
+        Value::Object(holders) => holders.contains_key(session),
+        Value::Array(holders) => holders.iter().any(|holder| holder == session),
+        _ => true,
+    }
+}
+
 const ENTRY_COLUMNS: [&str; 6] = ["HOST", "PROCESS", "USER", "SINCE", "LEASE", "TOKEN"];
 
 fn overview(locks: &[LockEntry]) -> String {
@@ -113,10 +152,15 @@ fn overview(locks: &[LockEntry]) -> String {
     draw(&columns, &locks.iter().map(row).collect::<Vec<_>>())
 }
 
-fn consul_table(locks: &[ConsulLock]) -> String {
-    let row = |lock: &ConsulLock| {
+fn consul_table(locks: &[ConsulEntry]) -> String {
+    let row = |(lock, holds): &ConsulEntry| {
         let lease = if lock.lease == 0 { "no TTL".to_owned() } else { format!("{:x}", lock.lease) };
-        vec![quote(&lock.key), cell(&lock.node), cell(&lock.name), cell(&lock.user), cell(&lock.session), lease]
+        let state = match holds {
+            Some(true) => "",
+            Some(false) => " (waits)",
+            None => " (waits, or has a permit)",
+        };
+        vec![quote(&lock.key), cell(&lock.node), cell(&lock.name) + state, cell(&lock.user), cell(&lock.session), lease]
     };
     let rows: Vec<_> = locks.iter().map(row).collect();
     if rows.is_empty() {
@@ -203,14 +247,16 @@ fn to_json(lock: &LockEntry) -> Value {
 }
 
 /// Has the fields of [`to_json`], so that a script can treat all locks alike. A Consul lock has no fencing token.
-fn consul_json(lock: &ConsulLock) -> Value {
+fn consul_json((lock, holds): &ConsulEntry) -> Value {
+    let (holds, is_undecided) = (*holds == Some(true), holds.is_none());
     let name = String::from_utf8_lossy(&lock.key);
     let holder = json!({
         "key": name, "lease": format!("{:x}", lock.lease), "token": null,
-        "holds": true, "shared": false, "client": null,
+        "holds": holds, "shared": false, "client": null,
     });
     json!({
-        "name": name, "length": 1, "truncated": false, "holders": 1, "undecided": 0, "queue": [holder],
+        "name": name, "length": 1, "truncated": false, "holders": u8::from(holds),
+        "undecided": u8::from(is_undecided), "queue": [holder],
         "consul_session": { "id": lock.session, "name": lock.name, "node": lock.node, "user": lock.user },
     })
 }

@@ -71,7 +71,12 @@ async fn grant(globals: &Globals, args: Vec<OsString>, span: RoleSpan) -> Result
         "READWRITE" => Type::Readwrite,
         _ => return Err(Failure::bad_args(format!("invalid permission type: {kind}"))),
     };
-    let (key, range_end) = range(words.collect(), span)?;
+    let words: Vec<Bytes> = words.collect();
+    if span.prefix && !span.from_key && words[0].is_empty() {
+        return Err(Failure::bad_args("the prefix is empty, so this would grant access to every key")
+            .hint("Check for an unset variable. If you mean every key, use --from-key '' instead of --prefix."));
+    }
+    let (key, range_end) = range(words, span)?;
 
     let invocation = Invocation::new(globals)?;
     let message = format!("Role {name} updated");

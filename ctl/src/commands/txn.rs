@@ -16,10 +16,14 @@ use conclave_wire::etcdserverpb::{
 use super::{Invocation, del, get, put, rpc, words};
 use crate::{
     cli::{Globals, Txn, TxnLine, TxnRequest, int64_in, read_line},
-    client::Repeat,
+    client::{Repeat, max_input_bytes},
     failure::{Failure, code},
+    input::{self, content, refuse_utf16, request_too_large},
     print::{Printable, emit, quote},
 };
+
+/// A parsed line takes memory even if it is short, so it counts as at least this long.
+const MIN_LINE_BYTES: u64 = 64;
 
 pub(super) async fn run(globals: &Globals, args: &Txn) -> Result<(), Failure> {
     if !args.args.is_empty() {
@@ -29,12 +33,13 @@ pub(super) async fn run(globals: &Globals, args: &Txn) -> Result<(), Failure> {
     let invocation = Invocation::new(globals)?;
     let prompt = |text: &str| if args.interactive { emit(format!("{text}\n").as_bytes()) } else { Ok(()) };
     let mut input = io::stdin().lock();
+    let mut remaining_bytes = max_input_bytes(globals);
     prompt("compares:")?;
-    let compare = read_list(&mut input, compare)?;
+    let compare = read_list(&mut input, &mut remaining_bytes, compare)?;
     prompt("success requests (get, put, del):")?;
-    let success = read_list(&mut input, operation)?;
+    let success = read_list(&mut input, &mut remaining_bytes, operation)?;
     prompt("failure requests (get, put, del):")?;
-    let failure = read_list(&mut input, operation)?;
+    let failure = read_list(&mut input, &mut remaining_bytes, operation)?;
     drop(input);
 
     let request = pb::TxnRequest { compare, success, failure };
@@ -51,16 +56,24 @@ fn invalid(text: impl Into<String>) -> Failure {
 }
 
 /// Parses each line with `parse`, up to the empty line that ends the list.
-fn read_list<T>(input: &mut dyn BufRead, parse: impl Fn(&[u8]) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
+fn read_list<T>(
+    stdin: &mut dyn BufRead,
+    remaining_bytes: &mut u64,
+    parse: impl Fn(&[u8]) -> Result<T, Failure>,
+) -> Result<Vec<T>, Failure> {
     let mut found = Vec::new();
     loop {
-        let mut line = Vec::new();
-        let read = input.read_until(b'\n', &mut line);
+        let line = match input::read_line(&mut *stdin, *remaining_bytes) {
+            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => return Err(request_too_large()),
+            read => read.unwrap_or_default(),
+        };
+        *remaining_bytes = remaining_bytes.saturating_sub(MIN_LINE_BYTES.max(line.len() as u64));
+        refuse_utf16(&line)?;
         // Input that ends before the empty line may have been cut off. Do not send a part of a transaction.
-        if read.is_err() || !line.ends_with(b"\n") {
+        if !line.ends_with(b"\n") {
             return Err(invalid("EOF").hint("Each of the three lists ends with an empty line, the last one too."));
         }
-        let line = crate::input::content(&line).trim_ascii();
+        let line = content(&line).trim_ascii();
         if line.is_empty() {
             return Ok(found);
         }
@@ -77,7 +90,8 @@ fn operation(line: &[u8]) -> Result<pb::RequestOp, Failure> {
     let parsed: TxnLine = read_line(&words).map_err(|_| invalid(format!("invalid txn request: {text}")))?;
     let request = match parsed.request {
         TxnRequest::Get(args) => Request::RequestRange(get::request(args)?),
-        TxnRequest::Put(args) => Request::RequestPut(put::request(args)?),
+        // The standard input holds the transaction, and so no value.
+        TxnRequest::Put(args) => Request::RequestPut(put::request(args, || Ok(Vec::new()))?),
         TxnRequest::Del(args) => Request::RequestDeleteRange(del::request(args)?),
     };
     Ok(pb::RequestOp { request: Some(request) })

@@ -103,21 +103,28 @@ fn watch_options(
     })
 }
 
+fn read_command(stdin: impl BufRead, environment: &Environment) -> Result<Option<WatchCommand>, Failure> {
+    /// Two keys of the size of a request, with escapes.
+    const MAX_LINE_BYTES: u64 = 16 << 20;
+
+    let failure =
+        |reason: &str| Failure::new(code::INVALID_INPUT, format!("error reading watch request line: {reason}"));
+    let line = crate::input::read_line(stdin, MAX_LINE_BYTES).map_err(|error| failure(&error.to_string()))?;
+    crate::input::refuse_utf16(&line)?;
+    if !line.ends_with(b"\n") {
+        return Err(failure("EOF"));
+    }
+    parse_command(crate::input::content(&line), environment)
+}
+
 /// Reads commands until EOF, which ends the program, as in etcdctl.
 fn read_commands(environment: &Environment, commands: &mpsc::Sender<WatchCommand>) {
     let mut input = io::stdin().lock();
     loop {
-        let mut line = Vec::new();
-        let read = input.read_until(b'\n', &mut line);
-        let command = if read.is_err() || !line.ends_with(b"\n") {
-            let text = "error reading watch request line: EOF";
-            WatchCommand::End(Failure::new(code::INVALID_INPUT, text))
-        } else {
-            match parse_command(crate::input::content(&line), environment) {
-                Ok(Some(command)) => command,
-                Ok(None) => continue,
-                Err(failure) => WatchCommand::End(failure),
-            }
+        let command = match read_command(&mut input, environment) {
+            Ok(Some(command)) => command,
+            Ok(None) => continue,
+            Err(failure) => WatchCommand::End(failure),
         };
         let last = matches!(command, WatchCommand::End(_));
         if commands.blocking_send(command).is_err() || last {

@@ -8,6 +8,7 @@ mod blocked_log;
 mod certificates;
 mod client_failures;
 mod costs;
+mod ctl_input;
 mod dev;
 mod downloads;
 mod drain;

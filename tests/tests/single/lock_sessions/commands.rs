@@ -5,10 +5,11 @@ use conclave_client::{Error, Keys, Options, Session};
 use conclave_tests::{
     client::in_time,
     cluster::{Cluster, eventually},
+    consul_keys::KeyClient,
     etcdctl::Bare,
     process::Kind,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{LONG, start, until_queue_has};
 
@@ -77,6 +78,33 @@ async fn locks_stay_in_the_namespace_of_either_proxy() -> Result<()> {
         guard.put("fenced", "").await?;
         direct.delete(&Keys::prefix("team/a/")).await?;
         in_time("notice of the loss", guard.lost()).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_contender_for_a_consul_semaphore_holds_only_if_the_semaphore_lists_it() -> Result<()> {
+    let mut cluster = Cluster::plan(Kind::Conclave, 1, 0)?;
+    let consul = KeyClient::plan(&mut cluster, 0)?;
+    cluster.start_members(&[0])?;
+    cluster.wait_for_feature_level(4).await?;
+    let ctl = Bare::conclavectl(cluster.members[0].client)?;
+    let [holder, waiter] = [consul.create_session("{}")?, consul.create_session("{}")?];
+    for session in [&holder, &waiter] {
+        ensure!(consul.acquire(&format!("pool/{session}"), session)?);
+    }
+    ensure!(consul.acquire("pool/mutex", &waiter)?);
+
+    for holders in [json!({ holder.as_str(): true }), json!([holder])] {
+        consul.put("pool/.lock", &json!({ "Limit": 1, "Holders": holders }).to_string())?;
+        let listed = ctl.run(&["locks", "pool", "-w=json"], "")?.out;
+        assert_eq!(listed.lines().count(), 3);
+        for line in listed.lines() {
+            let lock: Value = serde_json::from_str(line)?;
+            let holds = lock["name"] != format!("pool/{waiter}");
+            ensure!(lock["queue"][0]["holds"] == holds && lock["holders"] == u8::from(holds), "{lock}");
+        }
+        assert_eq!(ctl.run(&["locks", "pool"], "")?.out.matches("(waits)").count(), 1);
     }
     Ok(())
 }
