@@ -35,7 +35,7 @@ impl Site {
             .replace("nginx -t", "nginx -t -c $PWD/nginx.conf")
             .replace(
                 "systemctl try-reload-or-restart nginx",
-                "sh -c 'test ! -e pid || nginx -c $PWD/nginx.conf -s reload'",
+                "sh -c 'test ! -s pid || nginx -c $PWD/nginx.conf -s reload'",
             );
         Ok(format!("export CONCLAVECTL_ENDPOINTS={}; exec {line}", self.endpoints))
     }
