@@ -223,6 +223,7 @@ impl Proxy {
         account: Rc<Account>,
     ) -> Result<Bytes, Status> {
         let min_revision = seen.revision();
+        let _reading = account.begin_read().await;
         // Members are chosen round-robin, so each retry goes to another one.
         for _ in 0..self.upstream.count().max(1) {
             let reply = self.send_request(path, headers, message.clone(), Rc::clone(&account)).await?;

@@ -21,7 +21,7 @@ use std::{
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use tokio::{
-    sync::{Notify, OwnedSemaphorePermit, Semaphore},
+    sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit},
     time::sleep,
 };
 
@@ -39,6 +39,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A longer message needs a turn.
 pub(super) const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 const TURNS_PER_CLIENT: usize = 8;
+/// Further reads of a client wait in the proxy. Their responses would delay those of other clients on the same link.
+const READS_PER_CLIENT: usize = 256;
 /// The turns of the proxy's own calls, such as the watches that clients share.
 const OWN_TURNS: usize = 64;
 /// The transport gets a response in slices, and asks for the next when the client has made room for it.
@@ -64,6 +66,7 @@ pub struct Client {
     /// The bytes that the client has read since `progressed_at`.
     read_bytes: Cell<usize>,
     turns: Arc<Semaphore>,
+    reads: Semaphore,
     closing: Notify,
 }
 
@@ -136,6 +139,7 @@ impl Client {
             progressed_at: Cell::new(Instant::now()),
             read_bytes: Cell::new(0),
             turns: Arc::new(Semaphore::new(turns)),
+            reads: Semaphore::new(READS_PER_CLIENT),
             closing: Notify::new(),
         })
     }
@@ -209,6 +213,10 @@ impl Account {
         client.total_bytes.update(|bytes| bytes - old + new);
         client.held_bytes.update(|bytes| bytes - old + new);
         client.waiting_calls.update(|calls| calls - u32::from(old > 0) + u32::from(new > 0));
+    }
+
+    pub(super) async fn begin_read(&self) -> SemaphorePermit<'_> {
+        self.client.reads.acquire().await.expect("the semaphore is never closed")
     }
 
     pub(super) async fn wait_for_turn(&self) -> OwnedSemaphorePermit {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use conclave_client::{Keys, Options, Put};
+use conclave_client::{Error, Keys, Options, Put};
 use conclave_tests::{
     client::in_time,
     process::{conclavectl, run_async},
@@ -112,7 +112,8 @@ pub(super) async fn write(world: &World) -> Result<()> {
 
     let client = Options::new([url.clone()]).connect().await?;
     let transaction = client.transaction().then(Put::new("library", "new").return_previous());
-    link.cut_during(async { Ok(transaction.commit().await?) }).await?;
+    let outcome = link.cut_during(async { Ok(transaction.commit().await.map(drop)) }).await?;
+    ensure!(matches!(outcome, Err(Error::Unknown(_))), "{outcome:?}");
 
     let mut put = Command::new(conclavectl()?);
     put.arg(format!("--endpoints={url}")).args(["--command-timeout=30s", "put", "--prev-kv", "command", "new"]);

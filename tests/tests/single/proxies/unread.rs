@@ -14,7 +14,7 @@ use super::*;
 
 const WATCH_MANY: &str = "/conclave.v1.Watch/Watch";
 /// More than the proxy's window for one call.
-const VALUE_BYTES: usize = 300_000;
+const VALUE_BYTES: usize = 600_000;
 /// Together they exceed the proxy's memory for clients.
 const FROZEN_CALLS: u32 = 600;
 
