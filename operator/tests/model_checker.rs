@@ -327,7 +327,7 @@ fn restores_are_safe_with_pairs_of_faults() {
 fn the_defects_of_a_restore_are_found() {
     for (defect, is_withdrawn, faults, cause) in [
         (Defect::SeedNotKept, true, Faults { lost_statuses: 1, ..NO_FAULTS }, "LoseStatus"),
-        (Defect::LateCallsIgnored, false, LATE_OLD_POD, "Arrive"),
+        (Defect::LateCallsIgnored, false, LATE_OLD_POD, "Die: CreatePod"),
     ] {
         let found = explore(&restore_scenario(1, is_withdrawn, faults), Some(defect)).err();
         let found = found.unwrap_or_else(|| panic!("{defect:?} is not found"));

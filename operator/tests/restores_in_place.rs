@@ -125,6 +125,11 @@ fn a_restored_member_that_cannot_start_gives_way_to_another_restore() {
     observed.pods = [(SEED, rejected)].into();
     assert_eq!(reason(&observed), Reason::RestoreFailed);
 
+    pod_of(&mut observed, SEED.0).state = PodState::Waiting;
+    assert!(waits(&observed).contains("to lead"));
+    observed.now_s += 120;
+    assert_eq!(reason(&observed), Reason::RestoreFailed);
+
     observed.desired.restore = Some(RestoreRequest { request: 8, ..request() });
     assert_eq!(next_phase(observed).0, RestorePhase::Preparing);
 }
@@ -133,8 +138,11 @@ fn a_restored_member_that_cannot_start_gives_way_to_another_restore() {
 fn objection(auth_enabled: bool, report: &Value) -> Option<String> {
     let mut objects = objects(&json!({ "version": "0.8.0", "tls": { "mode": "Disabled" } }));
     let progress = Progress::of(&Status { stage: stage(RestorePhase::Preparing), ..Status::new(0) });
-    objects.cluster.status =
-        Some(ClusterStatus { progress: Some(progress), auth_enabled: Some(auth_enabled), ..ClusterStatus::default() });
+    objects.cluster.status = Some(ClusterStatus {
+        progress: Some(progress),
+        auth_enabled_by_operator: auth_enabled.then_some(false),
+        ..ClusterStatus::default()
+    });
 
     let task = json!({ "place": { "claim": "backups" }, "replaces": "c1", "notAfter": "2026-12-24T17:29:59Z" });
     let spec = serde_json::from_value(json!({ "cluster": "orders", "task": { "restore": task } })).unwrap();

@@ -330,6 +330,13 @@ class InPlace(WithMember):
         self.refuse("early enough", "--to-time=2020-01-01T00:00:00Z", "--yes")
         self.refuse("set `bumpRevision` to 1000000", f"--backup={self.good}", "--bump-revision=1", "--yes")
 
+        # An earlier state is not offered in silence if a later backup should have been there.
+        stamp = re.sub("[-:]", "", self.before_damage)
+        damaged = self.directory("backups") / f"conclave-{stamp}-{2:019}-{'0' * 16}.json"
+        damaged.write_text("cut off")
+        self.refuse(f"the damaged backup {damaged.stem}", f"--to-time={self.before_damage}")
+        damaged.unlink()
+
     def check_that_only_an_agreement_continues(self) -> None:
         # Only the lease of a lock counts for the wait, even if it has more keys than a list of leases shows.
         data_lease, lock_lease = (self.ctl("lease", "grant", ttl).split()[1] for ttl in ["3600", "90"])
@@ -392,9 +399,9 @@ class InPlace(WithMember):
         revision = self.revision()
         self.member.kill()
         self.until("the leader is gone", lambda: "leader" not in self.find(CLUSTER)["status"])
-        self.plugin(*shlex.split(undo), "--yes", error="set --wait-seconds")
+        self.plugin(*shlex.split(undo.replace("--wait-seconds=2", "")), "--yes", error="set --wait-seconds")
 
-        self.plugin(*shlex.split(undo), "--yes", "--wait-seconds=0")
+        self.plugin(*shlex.split(undo), "--yes")
         self.assertIn("the cluster has no leader, so no backup is taken", self.output("stderr"))
         self.assertEqual(self.plan(), "bad")
         self.assertGreater(self.revision(), revision)

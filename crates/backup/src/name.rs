@@ -61,7 +61,7 @@ impl Name {
     }
 
     /// The start time and revision of the backup, which are known even if its manifest is damaged.
-    pub(super) fn time_and_revision(&self) -> (DateTime<Utc>, i64) {
+    pub fn time_and_revision(&self) -> (DateTime<Utc>, i64) {
         let (time, rest) = self.0[PREFIX.len()..].split_at(TIME_LENGTH);
         let time = NaiveDateTime::parse_from_str(time, TIME_FORMAT).expect("checked by parse");
         // `rest` starts with a hyphen. Nineteen digits can exceed `i64`, which `Name::parse` does not check.

@@ -152,7 +152,11 @@ fn auth_objection(report: &RestoreReport, objects: &Objects, now_s: u64) -> Opti
     let cluster = &objects.cluster;
     if !report.auth_enabled {
         // With `auth: Enabled`, the members keep clients out until the operator has turned authentication on.
-        let is_on = cluster.status.as_ref().is_some_and(|status| status.auth_enabled == Some(true));
+        // A recovery clears `auth_enabled`, but the other field is set for as long as authentication was last seen on.
+        let is_on = cluster
+            .status
+            .as_ref()
+            .is_some_and(|status| status.auth_enabled == Some(true) || status.auth_enabled_by_operator.is_some());
         return (is_on && cluster.spec.auth != Auth::Enabled).then(|| {
             "the backup has authentication off, so the restore would open the cluster; set `auth` to Enabled, or turn \
              authentication off first"
@@ -237,9 +241,13 @@ fn describe(objects: &Objects, observed: &Observed, seed: Serial) -> String {
     let cause = pod_of(objects, seed).filter(|_| is_waiting).and_then(problem);
     match (plan(observed), cause) {
         (Plan::Act(act), _) => act.reason,
+        (Plan::Wait(event), Some(cause)) if cause.contains("anti-affinity") => format!(
+            "waiting for {event}: {cause}; add a node, or let `pod.affinity` select the label conclave.dev/serves, which \
+             this Pod lacks"
+        ),
         (Plan::Wait(event), Some(cause)) => format!("waiting for {event}: {cause}"),
         (Plan::Wait(event), None) => format!("waiting for {event}"),
-        (Plan::Blocked(blocked), _) => format!("{}: {}", blocked.message, blocked.remedy),
+        (Plan::Blocked(blocked), _) => format!("{:?}: {}: {}", blocked.reason, blocked.message, blocked.remedy),
         (Plan::Settled, _) => "waiting for the cluster to be woken".to_owned(),
     }
 }

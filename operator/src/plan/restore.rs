@@ -29,6 +29,8 @@ use super::{
 
 /// Time for the seed's Pod to be scheduled, mount its volumes and pull its image.
 const START_TIMEOUT_S: u64 = 600;
+/// A failing server of the seed is reported after this time. Before that, its node may still be releasing the disk.
+const STUCK_AFTER_S: u64 = 120;
 /// Time for a leader to be elected and report its locks.
 const LEADER_TIMEOUT_S: u64 = 60;
 /// No member is repaired while the restore waits for its approval. That may include the time for a backup.
@@ -221,14 +223,17 @@ fn start(observed: &Observed, restoring: Restoring) -> Plan {
 
     let failed = |cause: &str| {
         let message = format!("the old members are stopped, and the restored {seed} {cause}");
-        Plan::blocked(Reason::RestoreFailed, message, "read the log of its Pod, and request another restore")
+        Plan::blocked(
+            Reason::RestoreFailed,
+            message,
+            "check its Pod's events and log, then correct the specification or request another restore",
+        )
     };
     let Some(disk) = observed.disks.get(&seed).filter(|disk| disk.state == DiskState::Intact) else {
         return failed("has lost its disk");
     };
     let next = recovery::stop_others(observed, seed)
         .or_else(|| maintenance::delete_ended(observed))
-        .or_else(|| maintenance::await_backoff(observed))
         .or_else(|| rollout::replace_stopped(observed, seed));
     if let Some(plan) = next {
         return plan;
@@ -248,6 +253,9 @@ fn start(observed: &Observed, restoring: Restoring) -> Plan {
     }
     if pod.state == PodState::Rejected {
         return failed("cannot start from its disk");
+    }
+    if is_stuck && observed.has_passed(restoring.since_s, STUCK_AFTER_S) {
+        return failed("does not start");
     }
 
     let last_restore = Some(RestoreResult { request: restoring.request, failure: None });

@@ -12,7 +12,7 @@
 
 use std::{fs::File, io::Write, path::Path};
 
-use conclave_backup::{Base, Chains, Inventory, LIST_HINT, Location, Manifest, read_increments};
+use conclave_backup::{Base, Chains, Inventory, LIST_HINT, Location, Manifest, Selection, read_increments};
 use conclave_node::datadir::{DataDirError, RestoreDir};
 use conclave_offline::{
     inspect::StoppedMember,
@@ -115,7 +115,8 @@ async fn fill(
 
 /// Returns the last stored state before the requested time, if the user accepts it and no increments reach that time.
 async fn choose_earlier(location: &Location, request: Request<'_>) -> Result<Option<(Choice, Option<Until>)>, Failure> {
-    let Some(until) = requested_point(request.target).filter(|_| request.or_earlier) else { return Ok(None) };
+    let Some(time) = request.target.to_time.filter(|_| request.or_earlier) else { return Ok(None) };
+    let until = Until::Time(time.timestamp_millis());
     let cluster = request.target.cluster_id.as_deref();
     let inventory = Inventory::read_for_restore(location).await?;
     if request.name.is_none() {
@@ -127,15 +128,30 @@ async fn choose_earlier(location: &Location, request: Request<'_>) -> Result<Opt
             && cluster.is_none_or(|id| backup.cluster == id)
             && request.name.is_none_or(|name| backup.name == name)
     };
-    let candidates: Vec<_> = inventory.bases().filter(is_candidate).collect();
-    if candidates.iter().any(|base| inventory.chains.increments_to_reach(&base.backup, until).is_ok()) {
+    let mut all = inventory.bases().filter(is_candidate);
+    if all.any(|base| inventory.chains.increments_to_reach(&base.backup, until).is_ok()) {
         return Ok(None);
     }
-    let Some(base) = candidates.into_iter().max_by_key(|base| (base.end().time, base.end().index)) else {
-        return Ok(None);
-    };
 
+    // The last state of each history, with the latest one at the end.
+    let mut last_states: Vec<_> = (inventory.histories.iter())
+        .filter_map(|history| {
+            Some((history, history.bases.iter().filter(is_candidate).max_by_key(|base| base.end().index)?))
+        })
+        .collect();
+    last_states.sort_by_key(|(_, base)| base.end().time);
+    let Some((history, base)) = last_states.pop() else { return Ok(None) };
     let end = base.end();
+
+    if request.name.is_none() {
+        let rivals = last_states.iter().map(|(_, rival)| format!("a separate history that ends at {}", rival.end()));
+        let later =
+            inventory.catalog.damaged().rfind(|(name, _)| (end.time..=time).contains(&name.time_and_revision().0));
+        let damaged = later.map(|(name, defect)| format!("the damaged backup {name} ({defect})"));
+        let omissions = rivals.chain(damaged).collect();
+        let selection = Selection { history, base, omissions, warnings: Vec::new() };
+        selection.confirm(request.target.allow_incomplete)?.iter().for_each(warn);
+    }
     warn(format_args!("no increments reach that time; restoring the last stored state before it, {end}"));
     let until = (end.index > base.backup.index).then_some(Until::Index(end.index));
     Ok(Some((Choice { backup: base.backup.clone(), furthest: None }, until)))

@@ -11,8 +11,9 @@ mod request;
 
 use std::io::stdin;
 
-use conclave_operator::resource::{
-    APPROVED, ConclaveCluster, ConclaveOperation, OperationSpec, PreparedRestore, RestoredBackup, Task,
+use conclave_operator::{
+    plan::Reason,
+    resource::{APPROVED, ConclaveCluster, ConclaveOperation, OperationSpec, PreparedRestore, RestoredBackup, Task},
 };
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, Patch, PatchParams};
@@ -41,19 +42,22 @@ pub(crate) async fn run(target: &TargetCluster, args: &RestoreArgs, context: &Co
     let name = operation::create(target, ConclaveOperation::new("", spec)).await?;
 
     let operations = target.api::<ConclaveOperation>();
-    let agreed = tokio::select! {
-        agreed = seek_agreement(target, args, context, &name) => agreed,
+    let approve = async {
+        seek_agreement(target, args, context, &name).await?;
+        let approval = Patch::Merge(json!({ "metadata": { "annotations": { APPROVED: "true" } } }));
+        Ok(operations.patch(&name, &PatchParams::default(), &approval).await?)
+    };
+    let approved: Done<ConclaveOperation> = tokio::select! {
+        approved = approve => approved,
         _ = stop.next() => Err("interrupted; nothing was restored".into()),
     };
-    if let Err(error) = agreed {
+    if let Err(error) = approved {
         if let Err(cause) = operations.delete(&name, &DeleteParams::default()).await {
             eprintln!("Warning: cannot delete the ConclaveOperation {name}, which will expire: {cause}");
         }
         return Err(error);
     }
 
-    let approval = Patch::Merge(json!({ "metadata": { "annotations": { APPROVED: "true" } } }));
-    operations.patch(&name, &PatchParams::default(), &approval).await?;
     if !waits {
         operation::print_how_to_follow::<ConclaveOperation>(target, &name);
         return Ok(());
@@ -71,6 +75,14 @@ async fn seek_agreement(target: &TargetCluster, args: &RestoreArgs, context: &Co
     let missed_time = args.to_time().filter(|time| ends_before(&prepared.backup, *time));
     print!("{}", preview(target, &prepared, missed_time));
 
+    // The user must know before agreeing whether the restore can be undone.
+    let cluster = target.api::<ConclaveCluster>().get(&target.name).await?;
+    let can_be_undone = !args.skip_backup && request::has_leader(&cluster);
+    if !can_be_undone {
+        let reason = if args.skip_backup { "--skip-backup is set" } else { "the cluster has no leader" };
+        eprintln!("Warning: {reason}, so no backup is taken. The present data will remain only on the kept claims.");
+    }
+
     if !args.yes {
         confirm(&target.name).await?;
     } else if missed_time.is_some() {
@@ -79,13 +91,7 @@ async fn seek_agreement(target: &TargetCluster, args: &RestoreArgs, context: &Co
         return Err(format!("nothing was restored; to accept this earlier state with --yes, use {flags}").into());
     }
 
-    let cluster = target.api::<ConclaveCluster>().get(&target.name).await?;
-    if args.skip_backup || !request::has_leader(&cluster) {
-        let reason = if args.skip_backup { "--skip-backup is set" } else { "the cluster has no leader" };
-        eprintln!("Warning: {reason}, so no backup is taken. The present data remains only on the kept claims.");
-        return Ok(());
-    }
-    prepare_undo(target, args, context).await
+    if can_be_undone { prepare_undo(target, args, context).await } else { Ok(()) }
 }
 
 fn prepared_status(operation: &ConclaveOperation) -> Option<RequestStatus<PreparedRestore>> {
@@ -143,6 +149,7 @@ async fn prepare_undo(target: &TargetCluster, args: &RestoreArgs, context: &Cont
 
     let mut flags =
         vec![format!("--namespace={}", target.namespace), format!("--backup={}", stored.name.unwrap_or_default())];
+    flags.extend(args.wait_seconds.map(|seconds| format!("--wait-seconds={seconds}")));
     flags.extend(location_flags.into_iter().chain(context.flags()));
     let flags: Vec<_> = flags.iter().map(|flag| shell_word(flag)).collect();
     println!(
@@ -163,7 +170,13 @@ fn shell_word(word: &str) -> String {
 
 /// Follows the approved restore, and then the growth of the new cluster.
 async fn follow(target: &TargetCluster, name: &str) -> Done {
-    println!("{}", operation::follow(target, name, operation::status_of).await?);
+    // The operation stays open in that state, because the operator keeps trying.
+    let failed = format!("{:?}", Reason::RestoreFailed);
+    let status_of = |operation: &ConclaveOperation| match operation::status_of(operation)? {
+        RequestStatus::InProgress(message) if message.starts_with(&failed) => Some(RequestStatus::Failed(message)),
+        status => Some(status),
+    };
+    println!("{}", operation::follow(target, name, status_of).await?);
     println!("The old claims have the label conclave.dev/kept. Delete them when you no longer need them.");
     change::settled(target, /* generation */ None).await
 }

@@ -49,7 +49,7 @@ pub(crate) struct RestoreArgs {
     /// Least time between the last old member and the first new one; required without a leader [default: the longest TTL of
     /// a lock's holder]
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(i32).range(0..))]
-    wait_seconds: Option<i32>,
+    pub(super) wait_seconds: Option<i32>,
     /// Raise the backup's revision by this amount; needed only if the restore asks for `bumpRevision`
     #[arg(long, value_name = "NUMBER")]
     bump_revision: Option<i64>,
