@@ -5,8 +5,8 @@ use std::time::SystemTime;
 use crate::{
     certificates::credentials,
     members::{MemberResponses, UnreachableSince, query_members},
-    observe::Objects,
-    plan::Observed,
+    observe::{self, Objects},
+    plan::{Observed, RestorePhase, Restoring, Stage},
     resource::Unreadable,
 };
 
@@ -28,6 +28,13 @@ impl Observation {
         objects: Objects,
         unreachable: &mut UnreachableSince,
     ) -> Result<Self, Unreadable> {
+        // A member that has lost its quorum makes each query time out, which would prolong the outage of a restore.
+        let is_stopping = matches!(
+            observe::status(&objects.cluster)?.stage,
+            Stage::Restoring(Restoring { phase: RestorePhase::Stopping, .. })
+        );
+        let urls = if is_stopping { Vec::new() } else { urls };
+
         let responses = query_members(urls, credentials(&objects, now_s()).as_ref()).await;
         let now_s = now_s();
         unreachable.record(now_s, &responses);
