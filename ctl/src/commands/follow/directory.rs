@@ -128,7 +128,7 @@ impl Directory {
         self.state.lock_for_command()
     }
 
-    /// Makes the next batch archive the files that it removes.
+    /// Makes the next batch archive the files that it removes or replaces.
     pub(super) fn forget_origin(&mut self) -> io::Result<()> {
         self.ledger.set_origin(None, /* is_durable */ true)
     }
@@ -268,13 +268,12 @@ impl Directory {
                 previous.push(&name[..]);
             }
         }
-        let removes_files = !previous.is_empty();
-        let changes_files = removes_files || !changes.is_empty();
+        let changes_files = !previous.is_empty() || !changes.is_empty();
         previous.extend(changes.iter().filter(|change| !change.is_new).map(|change| &change.name[..]));
 
-        // The origin follows the archive and precedes the removals, so a repeated batch cannot archive only the rest.
+        // The origin follows the archive and precedes the changes, so a kill cannot leave a file unarchived.
         let is_continuous = self.ledger.origin.is_some_and(|origin| batch.continues(origin));
-        if removes_files && !is_continuous {
+        if !previous.is_empty() && !is_continuous {
             self.archive(&previous)?;
         }
         if changes_files || !is_continuous {

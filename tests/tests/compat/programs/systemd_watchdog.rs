@@ -11,11 +11,11 @@ const FROM_CONCLAVECTL: &str = "WATCHDOG=1";
 const FROM_PROGRAM: &str = "WATCHDOG=1\nSTATUS=program";
 /// It answers only if the real libsystemd says that it is watched.
 const PROGRAM: &str = r#"
-import ctypes, time
+import ctypes, threading
 systemd = ctypes.CDLL("libsystemd.so.0")
 while systemd.sd_watchdog_enabled(0, None) > 0:
     systemd.sd_notify(0, b"WATCHDOG=1\nSTATUS=program")
-    time.sleep(0.05)
+    threading.Event().wait(0.05)
 "#;
 
 /// A command, and the socket that stands in for systemd.

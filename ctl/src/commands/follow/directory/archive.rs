@@ -1,12 +1,19 @@
-//! Keeps a private copy of files that the cluster may be unable to supply again. Each archive replaces the last.
+//! Keeps a private copy of files that the cluster may be unable to supply again.
+//!
+//! There is one archive, with the newest entries first. A later mistake must not push out the copies of an earlier one, so
+//! an entry stays until its name has a file again, or newer entries leave it no room.
 
 use std::{
     ffi::OsStr,
-    io::{self, BufWriter, Read},
+    fs::File,
+    io::{self, BufReader, BufWriter, Read},
     os::unix::ffi::OsStrExt,
 };
 
-use rustix::fs::{OFlags, renameat};
+use rustix::{
+    fs::{OFlags, renameat},
+    io::Errno,
+};
 
 use super::{
     Directory,
@@ -14,11 +21,13 @@ use super::{
     state_directory::STAGED_PREFIX,
 };
 use crate::{
-    commands::follow::ledger::open_private,
+    commands::follow::{ledger::open_private, wanted::check_name},
     print::{quote, warn},
 };
 
 const ARCHIVE: &str = "removed.tar";
+/// How much of the last archive may pass into the next.
+const MAX_EARLIER_BYTES: u64 = 64 << 20;
 
 impl Directory {
     /// Returns once the copies would survive a power failure.
@@ -37,15 +46,34 @@ impl Directory {
             header.set_size(content.len() as u64);
             archive.append_data(&mut header, OsStr::from_bytes(name), &content[..])?;
         }
+        self.append_earlier(&mut archive)?;
         archive.into_inner()?.into_inner()?.sync_all()?;
         renameat(state, &staged, state, ARCHIVE)?;
         sync_directory(state)?;
 
         warn(format_args!(
-            "removing files that the cluster may be unable to supply again, as after an empty prefix or under another \
+            "removing or replacing files that the cluster may be unable to supply again, as after an empty prefix or under another \
              cluster ID; {} has their copies",
             quote(self.state.path.join(ARCHIVE).as_os_str().as_bytes())
         ));
+        Ok(())
+    }
+
+    /// Copies those entries of the last archive whose names are not claimed. The names of the new entries still are.
+    fn append_earlier(&self, archive: &mut tar::Builder<BufWriter<File>>) -> io::Result<()> {
+        let mut earlier = match open_file(&self.state.file, ARCHIVE.as_bytes()) {
+            Err(Errno::NOENT) => return Ok(()),
+            file => tar::Archive::new(BufReader::new(file?).take(MAX_EARLIER_BYTES)),
+        };
+        // The limit ends the entries, and so does damage, which must not stop all updates.
+        for mut entry in earlier.entries()?.map_while(Result::ok) {
+            let mut content = Vec::new();
+            let is_whole = entry.read_to_end(&mut content).is_ok_and(|length| length as u64 == entry.size());
+            let name = entry.path_bytes();
+            if is_whole && check_name(&name).is_ok() && !self.ledger.claims.contains(&name[..]) {
+                archive.append_data(&mut entry.header().clone(), OsStr::from_bytes(&name), &content[..])?;
+            }
+        }
         Ok(())
     }
 }

@@ -47,25 +47,35 @@ async fn a_later_run_notices_that_the_prefix_was_empty_and_keeps_one_archive() -
     machine.finish(ONCE, 0).await?;
     ensure!(!machine.path(ARCHIVE).exists());
 
-    // In the last round, no file is removed, so the archive stays.
-    for (name, archived) in [("b", "a"), ("c", "b"), ("c", "b")] {
+    // An entry outlasts later mistakes, until its name has a key again.
+    let long = "x".repeat(255);
+    let long = long.as_str();
+    for (name, archived) in [(long, vec!["a"]), ("c", vec!["a", long]), ("c", vec!["a", long]), ("a", vec![long, "c"])]
+    {
         machine.client.delete(&Keys::prefix("/app/")).await?;
         machine.publish(&[(name, "1")]).await?;
         machine.finish(ONCE, 0).await?;
         assert_eq!(read_files(&machine.path("out"))?, files(&[(name, "1")]));
-        assert_eq!(machine.archived().await?, files(&[(archived, "1")]));
+        assert_eq!(machine.archived().await?, files(&archived.into_iter().map(|name| (name, "1")).collect::<Vec<_>>()));
     }
+
+    // A damaged archive stops no update.
+    fs::write(machine.path(ARCHIVE), [b'x'; 700])?;
+    machine.client.delete(&Keys::prefix("/app/")).await?;
+    machine.publish(&[("d", "1")]).await?;
+    machine.finish(ONCE, 0).await?;
+    assert_eq!(machine.archived().await?, files(&[("a", "1")]));
     Ok(())
 }
 
 #[tokio::test]
-async fn the_files_are_archived_under_another_cluster_id() -> Result<()> {
+async fn replaced_files_are_archived_under_another_cluster_id() -> Result<()> {
     let (machine, other) = (Machine::new().await?, Machine::new().await?);
     // The revisions are equal, so only the ID tells the clusters apart.
-    assert_eq!(machine.publish(&[("a", "1")]).await?, other.publish(&[("b", "2")]).await?);
+    assert_eq!(machine.publish(&[("a", "1")]).await?, other.publish(&[("a", "2")]).await?);
     machine.finish(ONCE, 0).await?;
     machine.finish(&format!("{ONCE} --endpoints={}", other.server.url()), 0).await?;
-    assert_eq!(read_files(&machine.path("out"))?, files(&[("b", "2")]));
+    assert_eq!(read_files(&machine.path("out"))?, files(&[("a", "2")]));
     assert_eq!(machine.archived().await?, files(&[("a", "1")]));
     Ok(())
 }
@@ -88,6 +98,6 @@ async fn the_files_are_archived_after_the_same_cluster_has_lost_its_data() -> Re
     machine.finish(ONCE, 1).await?;
     machine.publish(&[("c", "1")]).await?;
     machine.finish(ONCE, 0).await?;
-    assert_eq!(machine.archived().await?, files(&[("b", "1")]));
+    assert_eq!(machine.archived().await?, files(&[("a", "2"), ("b", "1")]));
     Ok(())
 }
