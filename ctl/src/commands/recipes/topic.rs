@@ -91,6 +91,7 @@ fn append_failure(topic: &str, error: Error) -> Failure {
     let [topic, group] = [topic, group].map(|name| shell_word(name.as_bytes()));
     Failure::from(error).hint(format!(
         "Run the group's consumers, or raise the topic's limits. If the group is no longer needed, run \
-         `conclavectl topic remove-group {topic} {group}`."
+         `conclavectl topic remove-group {topic} {group}`. Without any group, \
+         a topic drops records only with --drop-unread."
     ))
 }

@@ -221,7 +221,7 @@ impl Job {
             None => self.save_plan(report).await?,
         };
         match &plan.path {
-            Some(path) => report.name_file(path),
+            Some(path) => report.name_file(path, plan.outlasts_process()),
             None if self.args.yes && plan.totals.steps > 0 => warn(
                 "no directory can hold the values that the revert needs, so they are only in memory; do not interrupt it",
             ),
@@ -361,7 +361,7 @@ impl Job {
             self.advice_after_compaction().await
         } else if failure.is_quota_error() {
             let oldest_needed = self.args.rev.filter(|_| !state::is_stored(&self.args)).unwrap_or(began);
-            let history = if report.has_file() {
+            let history = if report.has_lasting_file() {
                 "The file has all that this revert needs, so you may also compact.".to_owned()
             } else {
                 format!("Do not compact beyond revision {oldest_needed}, which this revert needs.")

@@ -60,6 +60,7 @@ pub(super) struct Report {
     target_flag: String,
     /// The command that continues from the saved plan, once that has a file.
     resume: Option<String>,
+    has_lasting_file: bool,
     expected_steps: u64,
     counts: Counts,
     /// The revision before the first write, and that of the last one.
@@ -78,6 +79,7 @@ impl Report {
             unwritten_until: 0,
             target_flag: String::new(),
             resume: None,
+            has_lasting_file: false,
             expected_steps: 0,
             counts: Counts::default(),
             written: None,
@@ -103,17 +105,18 @@ impl Report {
         self.print(&format!("Began at revision {began}."), &json!({ "began_at": began }))
     }
 
-    pub(super) fn name_file(&mut self, path: &Path) {
+    pub(super) fn name_file(&mut self, path: &Path, is_lasting: bool) {
         let command = self.commands.resume(path);
         self.progress.end();
         eprintln!(
             "A file holds the values until the revert has succeeded. To resume after an interruption:\n  {command}"
         );
         self.resume = Some(command);
+        self.has_lasting_file = is_lasting;
     }
 
-    pub(super) fn has_file(&self) -> bool {
-        self.resume.is_some()
+    pub(super) fn has_lasting_file(&self) -> bool {
+        self.has_lasting_file
     }
 
     pub(super) fn pin(&mut self, revision: i64) {
@@ -209,7 +212,7 @@ impl Report {
     pub(super) fn end(&self, is_complete: bool) -> Result<(), Failure> {
         self.progress.end();
         let Counts { restored, changed, deleted, already_reverted, left, transactions } = &self.counts;
-        if !is_complete && (self.is_preview || (self.written.is_none() && !self.has_file())) {
+        if !is_complete && (self.is_preview || (self.written.is_none() && self.resume.is_none())) {
             return Ok(());
         }
 

@@ -26,7 +26,7 @@ use rustix::fs::{Mode, OFlags};
 use super::{
     identity::Identity,
     plan::{Decision, Reason, Step},
-    spool::{Spool, check_private, directories, unsaved},
+    spool::{Spool, check_private, directories, is_lasting, unsaved},
 };
 use crate::{
     commands::diff::Change,
@@ -206,6 +206,10 @@ impl SavedPlan {
 
     pub(super) fn next(&mut self) -> Result<Option<Decision>, Failure> {
         Ok(read_message(&mut self.body).map_err(unreadable)?.map(Record::into_decision))
+    }
+
+    pub(super) fn outlasts_process(&self) -> bool {
+        self.path.as_deref().is_some_and(is_lasting)
     }
 
     pub(super) fn bookmark(&self) -> Result<Bookmark, Failure> {

@@ -13,7 +13,7 @@ use std::{
 
 use rustix::{
     fs::{MemfdFlags, fstatvfs, memfd_create},
-    process::geteuid,
+    process::{geteuid, getpid},
 };
 use tempfile::TempPath;
 
@@ -31,6 +31,12 @@ const GROUP_AND_OTHER_WRITE: u32 = 0o022;
 pub(super) fn directories() -> Vec<PathBuf> {
     let all = env::var_os("TMPDIR").map(PathBuf::from).into_iter().chain(DIRECTORIES.map(PathBuf::from));
     all.filter_map(|directory| fs::canonicalize(directory).ok()).collect()
+}
+
+/// Whether a file is likely to outlast this process. A container ends with its first process, and a Job's Pod then loses
+/// its `/dev/shm`.
+pub(super) fn is_lasting(path: &Path) -> bool {
+    !getpid().is_init() && !path.starts_with("/dev/shm")
 }
 
 /// Fails if another user could have chosen the file's contents.

@@ -139,8 +139,7 @@ pub(super) struct Writer<'a> {
     /// `None` if no step creates a key.
     deletions: Option<Deletions<'a>>,
     bookmark: Bookmark,
-    /// Whether the plan outlasts this process.
-    has_file: bool,
+    plan_outlasts_process: bool,
     /// Its bytes are halved whenever the members refuse a transaction for its size.
     limit: Size,
     /// In key order.
@@ -165,7 +164,7 @@ impl<'a> Writer<'a> {
             client,
             deletions,
             bookmark: plan.bookmark()?,
-            has_file: plan.path.is_some(),
+            plan_outlasts_process: plan.outlasts_process(),
             limit: Size { operations, bytes: MAX_BYTES },
             pending: VecDeque::new(),
             pending_size: Size::default(),
@@ -355,10 +354,10 @@ impl<'a> Writer<'a> {
         Ok(to_repeat)
     }
 
-    /// Without a file, a revert that has filled the store waits for space. Its writes may have had the history compacted,
-    /// and the values would end with the process.
+    /// If the values could end with the process, a revert that has filled the store waits for space. Its writes may have
+    /// had the history compacted.
     async fn send_write(&self, batch: &Batch) -> Result<(TxnResponse, i64), Error> {
-        let must_wait = !self.has_file && self.committed_batches > 0;
+        let must_wait = !self.plan_outlasts_process && self.committed_batches > 0;
         let mut backoff = Backoff::default();
         loop {
             match send(&self.client, batch.write_request()).await {

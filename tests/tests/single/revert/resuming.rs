@@ -214,17 +214,20 @@ async fn a_pod_with_a_read_only_file_system_can_revert() -> Result<()> {
 }
 
 #[tokio::test]
-async fn without_any_directory_it_waits_at_a_full_quota() -> Result<()> {
+async fn it_waits_at_a_full_quota_if_its_values_could_end_with_it() -> Result<()> {
+    let as_first_process = r#"mount -t tmpfs none /var/tmp; exec unshare --pid --kill-child "$@""#;
     let site = Site::start(&[]).await?;
-    let mistake = delete_under_quota(&site, "/app/").await?;
-    let mut command = in_pod(&site, NO_DIRECTORY, &format!("revert --prefix=/app/ --undo={mistake} --yes"))?;
-    let mut revert = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()))?;
-    let mut errors = BufReader::new(revert.stderr.take().context("no pipe")?).lines().map_while(Result::ok);
-    ensure!(errors.any(|line| line.contains("waiting for space")));
+    for setup in [NO_DIRECTORY, "cd /proc", as_first_process] {
+        let mistake = delete_under_quota(&site, "/app/").await?;
+        let mut command = in_pod(&site, setup, &format!("revert --prefix=/app/ --undo={mistake} --yes"))?;
+        let mut revert = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()))?;
+        let mut errors = BufReader::new(revert.stderr.take().context("no pipe")?).lines().map_while(Result::ok);
+        ensure!(errors.any(|line| line.contains("waiting for space")), "{setup}");
 
-    compact_everything(&site).await?;
-    site.run("quota remove /app/").await?;
-    ensure!(revert.wait_within(TIMEOUT)?.success());
-    assert_eq!(site.keys("/app/").await?.len(), KEYS);
+        compact_everything(&site).await?;
+        site.run("quota remove /app/").await?;
+        ensure!(revert.wait_within(TIMEOUT)?.success(), "{setup}");
+        assert_eq!(site.keys("/app/").await?.len(), KEYS);
+    }
     Ok(())
 }
