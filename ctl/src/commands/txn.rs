@@ -193,9 +193,9 @@ mod tests {
     #[test]
     fn an_unterminated_list_is_rejected() {
         assert_eq!(
-            read_list(&mut &b"a\n b \n\nrest\n"[..], |line| Ok(line.to_vec())).unwrap(),
+            read_list(&mut &b"a\n b \n\nrest\n"[..], &mut 1_000, |line| Ok(line.to_vec())).unwrap(),
             [b"a".to_vec(), b"b".to_vec()]
         );
-        assert!(read_list(&mut &b"a\n"[..], |line| Ok(line.to_vec())).is_err());
+        assert!(read_list(&mut &b"a\n"[..], &mut 1_000, |line| Ok(line.to_vec())).is_err());
     }
 }
