@@ -231,12 +231,14 @@ async fn a_member_of_the_previous_release_applies_anonymous_writes_and_doctor_na
 #[tokio::test]
 async fn doctor_warns_of_the_open_peer_port_until_the_upgrade_is_finalized() -> Result<()> {
     let mut cluster = Cluster::plan(Kind::Conclave, 1, 1)?;
-    cluster.restore_data_of(Release::V0_1)?;
+    cluster.restore_data_of(Release::V0_6)?;
     cluster.flags.push(FAST_PASSWORDS.to_owned());
     cluster.start_members(&[0])?;
     wait_for_metric(cluster.members[0].client, "conclave_upgrade_finalization_pending", 1.0).await?;
     ensure!(metric(cluster.members[0].client, "conclave_peer_port_unguarded")? == 0.0, "there are no passwords yet");
 
+    // The recorded root has another password.
+    run(&cluster, "user delete root")?;
     enable_auth(&cluster)?;
     let warning = expect_warning(&cluster, ROOT, "peer-port-open", &[&cluster.members[0].name])?;
     let advice = warning["todo"].as_str().and_then(|remedy| remedy.split('`').nth(1)).context("no command")?;

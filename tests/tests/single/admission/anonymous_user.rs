@@ -80,7 +80,8 @@ impl Member {
         }
         for (name, body) in CONSOLE_CALLS {
             let path = format!("/ui/api/{name}");
-            let reply = post(self.server.client, &path, &[("x-conclave-console", "1")], body)?.text()?;
+            let headers = [("host", "localhost"), ("x-conclave-console", "1")];
+            let reply = post(self.server.client, &path, &headers, body)?.text()?;
             ensure!(reply.contains(NO_USER), "{path}: {reply}");
         }
         Ok(answers)
