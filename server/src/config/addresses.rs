@@ -60,7 +60,9 @@ impl Addresses {
 
         // A restart ignores errors in `--initial-cluster`, and does not need this member's own entry.
         let listed = named_members(&values.text("initial-cluster")).unwrap_or_default();
-        let seeds: Vec<_> = listed.into_values().flatten().chain(values.endpoints("join")?).collect();
+        let mut seeds: Vec<_> = listed.into_values().flatten().chain(values.endpoints("join")?).collect();
+        seeds.retain(|url| !advertise_peer.contains(url));
+
         Ok(Self {
             listen_client_http,
             listen_client,
