@@ -368,7 +368,8 @@ async fn a_restore_needs_no_hard_links_and_can_be_repeated_after_a_full_disk() -
         strace.arg(conclavectl()?).args(&args);
         run_to_end(strace)
     };
-    let full = restore_with_failing("fdatasync", "ENOSPC")?;
+    // The first syncs mark the directory as unfinished, and the later ones belong to the store.
+    let full = restore_with_failing("fdatasync", "ENOSPC:when=3+")?;
     ensure!(!full.status.success() && full.stderr.contains("repeat the command that failed"), "{}", full.stderr);
     let without_links = restore_with_failing("/^link(at)?$", "EPERM")?;
     ensure!(without_links.status.success(), "{}", without_links.stderr);
