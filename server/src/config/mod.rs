@@ -339,8 +339,7 @@ pub fn read(
 }
 
 fn check(mut provided: ProvidedValues) -> Result<Config, String> {
-    let mut deferred_logs = take_logs(&mut provided)?;
-    let values = Values { provided: &provided };
+    let (mut deferred_logs, values) = (take_logs(&mut provided)?, Values { provided: &provided });
     let (heartbeat, election_timeout) = timing(&values)?;
     let urls = Addresses::check(&values)?;
     let (block_cache_bytes, memtable_bytes) = store_memory(&values)?;

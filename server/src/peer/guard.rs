@@ -93,7 +93,7 @@ impl Guard {
             tls: Arc::default(),
             table: watch::channel(MemberList::default()).1,
         };
-        Self::new(config, Trust::new(MemberId(1), Addresses::new(), None))
+        Self::new(config, Trust::new(MemberId(1), Addresses::new(), None, Vec::new()))
     }
 
     pub(super) fn tls(&self) -> &Dialer {
@@ -121,6 +121,17 @@ impl Guard {
     /// Takes in a roster from a trusted address.
     pub(super) fn learn(&self, roster: Roster) {
         self.trust.send_if_modified(|trust| trust.learn(roster));
+    }
+
+    /// Notes the addresses that members have left since the last call, and returns all that are known.
+    pub(super) fn update_departed(&self) -> Vec<String> {
+        let table = self.config.table.borrow();
+        // Subscribers are not woken, because they also follow the changes that cause this.
+        self.trust.send_if_modified(|trust| {
+            trust.follow(&table);
+            false
+        });
+        self.trust.borrow().departed().to_vec()
     }
 
     /// Subscribes to the changes that rosters and seeds make.

@@ -202,13 +202,13 @@ impl PeerContext {
         }
     }
 
-    /// Stores the newest roster, and forgets the addresses from hellos while the guard is on.
+    /// Stores the newest roster and the departures, and forgets the addresses from hellos while the guard is on.
     fn follow_guard(&self) {
         let roster = self.guard.roster().filter(|_| self.guard.is_on());
         if roster.is_some() {
             self.gate.confine_to(self.guard.trusted());
         }
-        if let Err(error) = self.gate.save_roster(roster) {
+        if let Err(error) = self.gate.save_trust(roster, self.guard.update_departed()) {
             tracing::warn!(target: "conclave", %error, "cannot save the members' addresses in known-peers");
         }
     }
@@ -382,7 +382,8 @@ impl Peers {
                 .block_on(&accept_runtime, listener::run(listeners, to_peer_thread, http_handler, listener_stopped));
         })?;
 
-        let trust = Trust::new(local, config.members_at_join.clone(), known.roster().cloned());
+        let trust =
+            Trust::new(local, config.members_at_join.clone(), known.roster().cloned(), known.departed().to_vec());
         let guard = Arc::new(Guard::new(guard_config, trust));
         let shared_guard = Arc::clone(&guard);
         let gate = Arc::new(Gate::new(config.identity, config.role, initial_members, config.members_at_join, known));

@@ -13,6 +13,8 @@
 //!
 //! While the peer port is guarded, the file holds the newest [`Roster`] too. A member whose store is behind or lost
 //! learns from it that callers need proof, and where the members are.
+//!
+//! It also lists the addresses that members have left, so that outdated flags do not lead to them (`peers::trust`).
 
 use std::{collections::BTreeMap, io};
 
@@ -62,6 +64,7 @@ struct Content {
     cohort: Cohort,
     seen_cluster: bool,
     roster: Option<Roster>,
+    departed: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -74,6 +77,8 @@ struct Stored {
     seen_cluster: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     roster: Option<StoredRoster>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    departed: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -185,6 +190,23 @@ impl<Io: LogIo> KnownPeers<Io> {
         self.store(Content { roster, ..self.content.clone() })
     }
 
+    /// The addresses that members have left.
+    #[must_use]
+    pub fn departed(&self) -> &[String] {
+        &self.content.departed
+    }
+
+    /// Durably replaces [`Self::departed`].
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn set_departed(&mut self, departed: Vec<String>) -> io::Result<()> {
+        if departed == self.content.departed {
+            return Ok(());
+        }
+        self.store(Content { departed, ..self.content.clone() })
+    }
+
     fn store(&mut self, content: Content) -> io::Result<()> {
         FILE.write(&self.io, &Stored::of(&content))?;
         self.content = content;
@@ -200,6 +222,7 @@ impl Stored {
             cohort: content.cohort.iter().map(hex).collect(),
             seen_cluster: content.seen_cluster,
             roster: content.roster.as_ref().map(StoredRoster::of),
+            departed: content.departed.clone(),
         }
     }
 
@@ -212,6 +235,7 @@ impl Stored {
             cohort: parse(self.cohort)?,
             seen_cluster: self.seen_cluster,
             roster: self.roster.map(StoredRoster::roster).transpose()?,
+            departed: self.departed,
         })
     }
 }

@@ -221,12 +221,15 @@ impl<Io: LogIo> Gate<Io> {
         self.lock().advertised = trusted;
     }
 
-    /// Stores the roster for the next start.
+    /// Stores the roster, and the addresses that members have left, for the next start.
     ///
     /// # Errors
     /// Fails if it cannot be written.
-    pub fn save_roster(&self, roster: Option<Roster>) -> io::Result<()> {
-        self.lock().known.set_roster(roster)
+    pub fn save_trust(&self, roster: Option<Roster>, departed: Vec<String>) -> io::Result<()> {
+        let mut state = self.lock();
+        // The roster comes last, because until then its old version still has the departed addresses.
+        state.known.set_departed(departed)?;
+        state.known.set_roster(roster)
     }
 
     /// Returns the addresses of all members, including this one, from the table and from hellos.

@@ -23,7 +23,10 @@
 //! - A seed is not trusted if this member knows that a member has left that address, or that its ID was removed.
 //! - The seeds are forgotten once this member has caught up, because its table is then newer than its flags.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use conclave_state::members::BootstrapMember;
 use conclave_storage::types::MemberId;
@@ -33,6 +36,10 @@ use super::membership::{Addresses, MemberList, Roster};
 /// How long a member is without a leader before it asks its seeds. Covers a redial and an election.
 pub const SEED_DELAY: Duration = Duration::from_secs(3);
 
+/// Limits on the departed addresses that are kept, so that they fit in the file `known-peers`.
+const MAX_DEPARTED: usize = 256;
+const MAX_URL_BYTES: usize = 300;
+
 /// A member's knowledge of its peers' addresses, besides its table. It uses no clock, socket or file.
 #[derive(Clone, Debug)]
 pub struct Trust {
@@ -40,6 +47,10 @@ pub struct Trust {
     members_at_join: Addresses,
     /// The newest roster that a peer has sent or an earlier process has stored.
     learned: Option<Roster>,
+    /// The addresses in the newest member list, as of the last [`Self::follow`].
+    listed: BTreeSet<String>,
+    /// The addresses that a member list has dropped, oldest first. A later list may have them again.
+    departed: Vec<String>,
     /// By URL.
     seeds: BTreeMap<String, Seed>,
 }
@@ -53,9 +64,32 @@ struct Seed {
 }
 
 impl Trust {
+    /// `stored` and `departed` come from an earlier process.
     #[must_use]
-    pub fn new(member: MemberId, members_at_join: Addresses, stored: Option<Roster>) -> Self {
-        Self { member, members_at_join, learned: stored, seeds: BTreeMap::new() }
+    pub fn new(member: MemberId, members_at_join: Addresses, stored: Option<Roster>, departed: Vec<String>) -> Self {
+        let in_roster = stored.iter().flat_map(|roster| roster.members.values());
+        let listed = members_at_join.values().chain(in_roster).flatten().cloned().collect();
+        Self { member, members_at_join, learned: stored, listed, departed, seeds: BTreeMap::new() }
+    }
+
+    /// Notes the addresses that members have left. Call it after each change of the table or the roster.
+    pub fn follow(&mut self, table: &MemberList) {
+        let listed: BTreeSet<String> = self.newest_members(table).values().flatten().cloned().collect();
+        self.mark_listed(listed.iter());
+
+        for url in self.listed.difference(&listed).filter(|url| url.len() <= MAX_URL_BYTES) {
+            self.departed.retain(|earlier| earlier != url);
+            self.departed.push(url.clone());
+        }
+        let excess = self.departed.len().saturating_sub(MAX_DEPARTED);
+        self.departed.drain(..excess);
+        self.listed = listed;
+    }
+
+    /// Returns the addresses to store for the next start, because the table keeps none of a removed member.
+    #[must_use]
+    pub fn departed(&self) -> &[String] {
+        &self.departed
     }
 
     /// Returns the newest roster, or `None` if the newest known state of the cluster is not guarded.
@@ -102,13 +136,13 @@ impl Trust {
 
     /// Takes the addresses from the flags as seeds, apart from this member's own.
     ///
-    /// The table keeps no address of a removed member. But the store has those of the `initial_members`, which are the
-    /// ones that outdated flags usually name.
+    /// The `initial_members` show departures that this member has not recorded, as under an earlier release.
     pub fn set_seeds(&mut self, urls: &[String], initial_members: &[BootstrapMember], table: &MemberList) {
         let is_own = |url: &String| table.members.get(&self.member).is_some_and(|own| own.contains(url));
         self.seeds = urls.iter().filter(|url| !is_own(url)).map(|url| (url.clone(), Seed::default())).collect();
 
         self.mark_listed(initial_members.iter().flat_map(|(_, urls)| urls));
+        self.mark_listed(self.departed.clone().iter());
         self.mark_listed(self.addresses(table).values().flatten());
     }
 
@@ -142,9 +176,13 @@ impl Trust {
         self.learned.as_ref().filter(|learned| learned.index > table.index)
     }
 
+    fn newest_members<'a>(&'a self, table: &'a MemberList) -> &'a Addresses {
+        self.newer_roster(table).map_or(&table.members, |roster| &roster.members)
+    }
+
     /// Returns the seeds, apart from the addresses that a member is known to have left.
     fn usable_seeds<'a>(&'a self, table: &'a MemberList) -> impl Iterator<Item = (&'a String, &'a Seed)> {
-        let newest = self.newer_roster(table).map_or(&table.members, |roster| &roster.members);
+        let newest = self.newest_members(table);
         self.seeds.iter().filter(move |(url, seed)| !seed.was_listed || newest.values().any(|urls| urls.contains(*url)))
     }
 
@@ -180,7 +218,7 @@ mod tests {
 
     /// Starts member 1 of the cluster that `INITIAL_MEMBERS` created.
     fn start(seeds: &[&str], table: &MemberList) -> Trust {
-        let mut trust = Trust::new(MemberId(1), Addresses::new(), None);
+        let mut trust = Trust::new(MemberId(1), Addresses::new(), None, Vec::new());
         let seeds: Vec<_> = seeds.iter().map(ToString::to_string).collect();
         trust.set_seeds(&seeds, &Vec::from_iter(addresses(&INITIAL_MEMBERS)), table);
         trust
@@ -226,6 +264,27 @@ mod tests {
         trust.identify_seed("b", MemberId(7));
         trust.identify_seed("c", MemberId(3));
         assert_eq!(trust.addresses(&table), table.members);
+    }
+
+    #[test]
+    fn an_address_that_an_added_member_has_left_is_not_trusted_after_a_restart() {
+        let mut trust = Trust::new(MemberId(1), addresses(&[(4, "d")]), None, Vec::new());
+        trust.follow(&table(&[(1, "a"), (5, "e"), (6, "f")], &[4]));
+        let table = table(&[(1, "a"), (6, "moved")], &[4, 5]);
+        trust.follow(&table);
+
+        let mut restarted = Trust::new(MemberId(1), Addresses::new(), None, trust.departed().to_vec());
+        restarted.set_seeds(&["d", "e", "f", "new"].map(str::to_owned), &[], &table);
+        assert_eq!(restarted.seeds_to_ask(&table, SEED_DELAY), ["new"]);
+    }
+
+    #[test]
+    fn only_the_latest_departures_are_kept() {
+        let mut trust = Trust::new(MemberId(1), Addresses::new(), None, Vec::new());
+        for number in 0..MAX_DEPARTED + 2 {
+            trust.follow(&table(&[(2, number.to_string().as_str())], &[]));
+        }
+        assert_eq!((trust.departed().len(), trust.departed()[0].as_str()), (MAX_DEPARTED, "1"));
     }
 
     #[test]

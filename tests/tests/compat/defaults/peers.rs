@@ -151,7 +151,7 @@ async fn an_outsider_loses_the_peer_port_when_the_protection_begins() -> Result<
         ensure!(http1::get(cluster.members[0].peer, "/version")?.0 == 200);
 
         cluster.run_conclavectl(0, &[LOGIN, "auth", "disable"])?;
-        ensure!(http1::get(cluster.members[0].peer, "/members/hashkv?revision=1")?.0 == 200);
+        ensure!(http1::get(cluster.members[0].peer, "/members/hashkv?revision=0")?.0 == 200);
     }
     Ok(())
 }
@@ -359,18 +359,23 @@ async fn a_member_that_missed_a_replacement_finds_it_at_the_same_address() -> Re
 #[tokio::test]
 async fn outdated_flags_do_not_lead_to_the_address_of_a_removed_member() -> Result<()> {
     let mut cluster = start_unproxied(3, Origin::New).await?;
-    let (removed_id, admin) = (id_of(&cluster, 2).await?, root(&cluster, 0).await?.admin());
-    eventually("removal", async || Ok(admin.remove_member(removed_id).await?)).await?;
-    check_serves(&cluster, 0).await?;
+    let added = cluster.plan_member()?;
+    add_voter(&mut cluster, added, &[0]).await?;
+    let admin = root(&cluster, 0).await?.admin();
+    for n in [added, 2] {
+        let id = id_of(&cluster, n).await?;
+        eventually("removal", async || Ok(admin.remove_member(id).await?)).await?;
+        check_serves(&cluster, 0).await?;
+    }
     cluster.stop(0).await?;
-    cluster.kill(1)?;
-    cluster.kill(2)?;
+    [1, 2, added].into_iter().try_for_each(|n| cluster.kill(n))?;
 
+    cluster.members[0].initial_cluster = cluster.initial_cluster(0..=added);
     cluster.spawn(0)?;
     let search = "looking for members at the addresses in the flags";
     cluster.wait_for_log(0, search).await?;
     let log = cluster.server(0)?.log();
     let line = log.lines().rfind(|line| line.contains(search)).context("no search")?;
-    ensure!(line.contains(&cluster.members[1].peer_url()) && !line.contains(&cluster.members[2].peer_url()), "{line}");
+    ensure!([1, 2, added].map(|n| line.contains(&cluster.members[n].peer_url())) == [true, false, false], "{line}");
     Ok(())
 }
