@@ -46,7 +46,7 @@ release: ## Build and test the archive, Debian package and container image
 	@scripts/release.sh
 	@scripts/packages.sh "$${CARGO_TARGET_DIR:-target}$(if $(PORTABLE),/portable)/release"
 
-##@ Single test tools; see docs/testing.md
+##@ Single test tools; see docs/internals/testing.md
 
 # Expands to the flag $(1) with the value of the variable $(2), if that is set.
 flag = $(if $($(2)),--$(1) "$$$(2)")
@@ -84,7 +84,7 @@ lab: ## Run the operator on a real Kubernetes of three nodes
 	@scripts/charts.sh
 	@scripts/lab.sh
 
-##@ Single benchmarks; see docs/benchmarking.md
+##@ Single benchmarks; see docs/internals/benchmarking.md
 
 jobs: ## Time everyday jobs through each interface, beside the peers, worst first
 profile: ## Show where a member spends its CPU time

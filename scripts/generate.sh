@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Rewrites every generated file that is checked in. docs/testing.md lists them.
+# Rewrites every generated file that is checked in. docs/internals/testing.md lists them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

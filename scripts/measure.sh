@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs one benchmark against a release build: `scripts/measure.sh bench --only get --rounds 1`.
-# See docs/benchmarking.md.
+# See docs/internals/benchmarking.md.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 program=${1:?which program?}

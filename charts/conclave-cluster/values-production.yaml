@@ -1,4 +1,4 @@
-# A starting point for production. docs/kubernetes/quickstart.md lists the values to add.
+# A starting point for production. docs/kubernetes/install-with-operator.md lists the values to add.
 replicas: 3
 
 storage:

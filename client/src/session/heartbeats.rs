@@ -1,4 +1,4 @@
-//! Lets the sessions of one connection share their heartbeats (`docs/clients/protocol.md`).
+//! Lets the sessions of one connection share their heartbeats (`docs/internals/session-protocol.md`).
 //!
 //! A heartbeat *names* the other streams that have used half of their interval, and the member's response has a promise
 //! for each. A named stream sends no heartbeat of its own, unless that promise is late or too short.

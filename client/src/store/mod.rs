@@ -5,7 +5,7 @@
 //! *Invariants*
 //!
 //! - Recipes use no socket, clock, task or runtime directly, so the simulator runs them unchanged on one thread
-//!   (`docs/decisions/cluster.md`).
+//!   (`docs/internals/decisions/cluster.md`).
 //! - Each write is conditional on the state that it was based on, so a delayed write is harmless.
 //! - No recipe relies on a read inside a write. The server answers a retry of an applied write without executing it,
 //!   and that response has no values.

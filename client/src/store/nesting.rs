@@ -19,7 +19,7 @@ use crate::{Client, Code, Compare, Error, Get, Keys, locked, txn};
 const PAGE_KEYS: u32 = 1_000;
 /// A client that uses more names than this checks some of them again.
 const MAX_CHECKED_NAMES: usize = 4_096;
-/// The segments that follow a declared recipe's name in its keys (`docs/clients/recipe-keys.md`).
+/// The segments that follow a declared recipe's name in its keys (`docs/internals/recipe-keys.md`).
 const SECTIONS: &str = "about batches claimed dead extent forget group job key last later office offset open owner \
                         paid placement plan ready record reserve runs void worker";
 

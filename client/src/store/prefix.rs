@@ -27,7 +27,7 @@ pub(super) struct RecipeInfo<T> {
     settings: T,
 }
 
-/// Returns the version of the layout in `docs/clients/recipe-keys.md` that these settings need.
+/// Returns the version of the layout in `docs/internals/recipe-keys.md` that these settings need.
 ///
 /// A topic that keeps unread records has its own, so that a producer which would drop them refuses to open it.
 fn layout_version(settings: &serde_json::Value) -> u32 {

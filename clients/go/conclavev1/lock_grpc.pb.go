@@ -28,7 +28,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Fair locks with fencing tokens. They share their queue with etcd's mutexes and elections of the same name.
-// docs/clients/protocol.md specifies retries and errors.
+// docs/internals/session-protocol.md specifies retries and errors.
 type LockClient interface {
 	// Waits until the lock is granted. A cancelled call leaves the queue, unless another attempt of it may hold the lock.
 	Acquire(ctx context.Context, in *AcquireRequest, opts ...grpc.CallOption) (*AcquireResponse, error)
@@ -69,7 +69,7 @@ func (c *lockClient) Release(ctx context.Context, in *ReleaseRequest, opts ...gr
 // for forward compatibility.
 //
 // Fair locks with fencing tokens. They share their queue with etcd's mutexes and elections of the same name.
-// docs/clients/protocol.md specifies retries and errors.
+// docs/internals/session-protocol.md specifies retries and errors.
 type LockServer interface {
 	// Waits until the lock is granted. A cancelled call leaves the queue, unless another attempt of it may hold the lock.
 	Acquire(context.Context, *AcquireRequest) (*AcquireResponse, error)

@@ -27,7 +27,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // A session and its locks on one stream. The member retries writes, removes keys that the client no longer wants, and reports lost
-// locks. docs/clients/protocol.md specifies the protocol.
+// locks. docs/internals/session-protocol.md specifies the protocol.
 type LockSessionClient interface {
 	// Send StartSession, then heartbeats, acquisitions and releases in any order, then Close.
 	Run(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[LockSessionRequest, LockSessionResponse], error)
@@ -59,7 +59,7 @@ type LockSession_RunClient = grpc.BidiStreamingClient[LockSessionRequest, LockSe
 // for forward compatibility.
 //
 // A session and its locks on one stream. The member retries writes, removes keys that the client no longer wants, and reports lost
-// locks. docs/clients/protocol.md specifies the protocol.
+// locks. docs/internals/session-protocol.md specifies the protocol.
 type LockSessionServer interface {
 	// Send StartSession, then heartbeats, acquisitions and releases in any order, then Close.
 	Run(grpc.BidiStreamingServer[LockSessionRequest, LockSessionResponse]) error

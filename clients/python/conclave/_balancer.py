@@ -1,4 +1,4 @@
-"""Gets calls past a silent member behind a gRPC balancer, as docs/clients/protocol.md describes.
+"""Gets calls past a silent member behind a gRPC balancer, as docs/internals/session-protocol.md describes.
 
 Such a balancer picks a member for each call, so a probe says nothing about the other calls of its connection. An
 unanswered call therefore gets *copies*. Without a balancer, a copy would only join the same member's queue, so the

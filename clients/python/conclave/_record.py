@@ -1,4 +1,4 @@
-"""The stored record of a service instance. docs/clients/protocol.md has the rules that all clients share."""
+"""The stored record of a service instance. docs/internals/session-protocol.md has the rules that all clients share."""
 
 import ipaddress
 import json

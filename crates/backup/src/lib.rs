@@ -16,7 +16,7 @@
 //! - With an encryption key the store sees no key or value, and altered objects are rejected (`cipher`).
 //! - Every request has a timeout and a retry budget (`cloud`, `transport`).
 //!
-//! Flags, output and calls to members are in `conclavectl`, and formats in `docs/disk-format.md`.
+//! Flags, output and calls to members are in `conclavectl`, and formats in `docs/internals/disk-format.md`.
 
 mod cipher;
 mod cloud;

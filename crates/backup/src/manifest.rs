@@ -14,7 +14,7 @@ const FORMAT: &str = "conclave-backup";
 /// Size limit. A real manifest has a few hundred bytes.
 pub(super) const MAX_BYTES: u64 = 64 << 10;
 
-/// Fields are in serialization order, and described in `docs/disk-format.md`.
+/// Fields are in serialization order, and described in `docs/internals/disk-format.md`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     format: String,

@@ -1,4 +1,4 @@
-//! RocksDB settings and their rationale. `docs/decisions/storage.md` explains the design that they serve.
+//! RocksDB settings and their rationale. `docs/internals/decisions/storage.md` explains the design that they serve.
 //!
 //! | Column family | Contents |
 //! |---|---|

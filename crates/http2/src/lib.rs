@@ -1,8 +1,8 @@
 //! An HTTP/2 (RFC 9113) and HPACK (RFC 7541) server that runs all calls of a connection in one task.
 //!
 //! General libraries use a task per stream and a lock per connection, which dominates the cost of microsecond calls
-//! (`docs/decisions/cluster.md`). [`serve`] instead loops in *turns*: it reads available input, polls new and woken
-//! calls, and writes their output together. It uses the `http` crate's types, so the same handlers run on hyper.
+//! (`docs/internals/decisions/cluster.md`). [`serve`] instead loops in *turns*: it reads available input, polls new and
+//! woken calls, and writes their output together. It uses the `http` crate's types, so the same handlers run on hyper.
 //!
 //! # Invariants
 //!

@@ -3,7 +3,7 @@
 //! A job does a bounded amount of work, charges its cost, and pauses for the delay that it gets back. Jobs of one class
 //! therefore take turns. A stage of the event loop leaves the pause to its caller, so the simulator runs the same code.
 //!
-//! See `docs/decisions/storage.md`.
+//! See `docs/internals/decisions/storage.md`.
 
 use std::{
     sync::{Condvar, Mutex},

@@ -74,7 +74,7 @@
 //! plans CA rotation.
 //!
 //! I/O, Pod manifests, Services and backups are handled elsewhere. The server itself ensures that a member ID is bound
-//! to one disk, a removed member exits, and a stopping leader transfers leadership (`docs/peer-protocol.md`).
+//! to one disk, a removed member exits, and a stopping leader transfers leadership (`docs/internals/peer-protocol.md`).
 
 mod observed;
 mod placement;

@@ -77,7 +77,7 @@ pub(super) const GATES: [Gate; 9] = [
     // Off: a renewal waits until the leader has applied what was committed before it (`replica::lease`).
     built_in("FastLeaseKeepAlive", true),
     implemented("InitialCorruptCheck"),
-    // On: a lease's remaining TTL survives leader changes and restarts (docs/decisions/cluster.md).
+    // On: a lease's remaining TTL survives leader changes and restarts (docs/internals/decisions/cluster.md).
     built_in("LeaseCheckpoint", false),
     built_in("LeaseCheckpointPersist", false),
     // On: revoking expired leases takes priority over other requests.

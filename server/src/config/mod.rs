@@ -88,7 +88,8 @@ pub use tls::TlsConfig;
 pub use tokens::TokensConfig;
 pub use zookeeper::ZooKeeperConfig;
 
-/// HTTP/2 implementation for client connections. Both use the same handlers and limits (`docs/decisions/cluster.md`).
+/// HTTP/2 implementation for client connections. Both use the same handlers and limits
+/// (`docs/internals/decisions/cluster.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Http2 {
     /// The built-in implementation.

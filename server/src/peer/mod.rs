@@ -20,7 +20,7 @@
 //!   Only [`Gate`] creates an [`Admitted`], after the sync (test `an_incarnation_is_persisted_before_admission`).
 //! - *A first start checks with the initial members.* Raft starts in a new data directory only after enough of them
 //!   have recorded it, and none has objected ([`Gate::try_start`]; process test `a_wiped_data_directory_is_rejected`).
-//!   See `docs/peer-protocol.md` for the argument.
+//!   See `docs/internals/peer-protocol.md` for the argument.
 //! - *A removed member stays out*, even if it missed its removal. The reply to its hello notifies it, and it exits
 //!   (process test `a_removed_member_cannot_rejoin`).
 //! - *A lagging member can catch up from members that it does not know yet.* They advertise their addresses, and are

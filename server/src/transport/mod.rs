@@ -14,7 +14,8 @@
 //! - tonic copies only small responses. The chunks of a large one pass by its encoder, with their charge ([`body`]).
 //! - A call never leaves its connection's thread. tonic requires `Send`, which `SendWrapper` provides by checking that.
 //!
-//! Listeners, TLS and the choice of HTTP/2 stack are in `server`. `docs/decisions/cluster.md` has the reasons.
+//! Listeners, TLS and the choice of HTTP/2 stack are in `server`. `docs/internals/decisions/cluster.md` has the
+//! reasons.
 
 mod body;
 mod codec;

@@ -1,5 +1,5 @@
-//! Corrupts synced log data, in the format of `docs/disk-format.md`. Only data below the sync watermark is damaged:
-//! above it, corruption is by design indistinguishable from an interrupted write.
+//! Corrupts synced log data, in the format of `docs/internals/disk-format.md`. Only data below the sync watermark is
+//! damaged: above it, corruption is by design indistinguishable from an interrupted write.
 
 use rand::{Rng, RngExt};
 

@@ -269,7 +269,7 @@ impl World {
     }
 
     /// Only a minority may lose disks, and only after all initial members have completed their first start. Before
-    /// that, an emptied member and a late one could create a second cluster (`docs/peer-protocol.md`).
+    /// that, an emptied member and a late one could create a second cluster (`docs/internals/peer-protocol.md`).
     fn may_lose_a_disk(&mut self, member: usize) -> bool {
         let spare = self.spare(None).unwrap_or_default();
         self.initial_members_have_run() && self.lost(None) < spare && self.machines[member].before_loss.is_none()

@@ -19,7 +19,7 @@ use conclave_wire::etcdserverpb as pb;
 
 const WRITERS: usize = 8;
 
-/// Offsets in a segment; see `docs/disk-format.md`.
+/// Offsets in a segment; see `docs/internals/disk-format.md`.
 const GENERATION: usize = 24;
 const MARKS: [usize; 2] = [4096, 8192];
 const RECORDS: usize = 12288;

@@ -1,4 +1,4 @@
-//! `conclave.v1.LockSession`: a session and its locks on one stream (`docs/clients/protocol.md`).
+//! `conclave.v1.LockSession`: a session and its locks on one stream (`docs/internals/session-protocol.md`).
 //!
 //! A *session* is a lease that the client keeps alive with heartbeats. An *acquisition* is one request for a lock, and
 //! has one key on that lease. If the stream breaks, the client *resumes* the session on a stream with a higher number,

@@ -50,7 +50,7 @@ const MAX_RELEASED: usize = 1_024;
 const LINGER: Duration = Duration::from_secs(2);
 
 /// [`WaitQueues::batch_delay`] applies only to a queue with at least this many waiters on the runtime. A shorter queue
-/// could run empty during [`BATCH_DELAY`], and leave the lock idle (`docs/decisions/cluster.md`).
+/// could run empty during [`BATCH_DELAY`], and leave the lock idle (`docs/internals/decisions/cluster.md`).
 const LONG_QUEUE_WAITERS: usize = 3;
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 

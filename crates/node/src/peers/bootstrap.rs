@@ -2,7 +2,7 @@
 //!
 //! The directories that create a cluster together are its *cohort*. Each member stores one cohort, and passes it on in
 //! every handshake. A cohort is a majority of the initial members, so any two overlap. If they disagree about a member's
-//! incarnation, the cluster was created twice. `docs/peer-protocol.md` has the argument and its limits.
+//! incarnation, the cluster was created twice. `docs/internals/peer-protocol.md` has the argument and its limits.
 //!
 //! An *incarnation* is the random ID of a data directory. An initial member is *late* if the cohort does not list it. A
 //! *witness* of a directory is a member that has recorded its incarnation, and so would reject any other.

@@ -6,8 +6,9 @@
 //! # Files
 //!
 //! Each `*.seg` file is a *segment* of 4 to 64 MiB with a header and records (see `record.rs`, `segment.rs` and
-//! `docs/disk-format.md`). An obsolete segment's file is reused, and each use of a file has a new *generation* number.
-//! The checksums of all records and headers form a *chain*: each checksum also covers the previous checksum.
+//! `docs/internals/disk-format.md`). An obsolete segment's file is reused, and each use of a file has a new
+//! *generation* number. The checksums of all records and headers form a *chain*: each checksum also covers the previous
+//! checksum.
 //!
 //! `hard-state` holds the term, the vote, and the generations of the first and last segment. It has two copies of them,
 //! called *slots*, so that an interrupted write leaves one intact.

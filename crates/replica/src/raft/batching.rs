@@ -4,7 +4,7 @@
 //! sync finishes. The delay is at most [`MAX_BATCH_DELAY_MS`], so batches are still pipelined on a slower network or
 //! disk. A sole voter does not wait, since its log batches writes anyway.
 //!
-//! `make bench` with three members measures the gain (`docs/decisions/cluster.md`).
+//! `make bench` with three members measures the gain (`docs/internals/decisions/cluster.md`).
 //!
 //! The driver asks [`ProposalBatcher::until_ms`] before it proposes. A *step* is one output of Raft, which the log
 //! thread writes and syncs. *Forwarded* proposals are those that other members sent to this one.

@@ -10,8 +10,8 @@
 //!
 //! There is one snapshot at a time. After a crash, `partial` may hold anything, so its valid prefix is found by reading
 //! it. That prefix is then written again: after a failed sync, the kernel can serve pages from its cache that it will
-//! never write to disk (`docs/decisions/storage.md`). `staged` is trusted to be durable, but each block is verified
-//! when read.
+//! never write to disk (`docs/internals/decisions/storage.md`). `staged` is trusted to be durable, but each block is
+//! verified when read.
 //!
 //! The receiver syncs after every 8 MiB, so that no long sync stalls other writers on the disk. Synced or read data is
 //! evicted from the page cache, so a few pages serve the whole file. All calls block, so async callers need a thread.

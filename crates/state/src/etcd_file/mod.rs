@@ -15,7 +15,7 @@
 //!
 //! `restore` handles data directories; `api` and `node` handle streaming and throttling.
 //!
-//! References: etcd's `server/storage/schema`; `docs/disk-format.md`; `docs/decisions/storage.md`.
+//! References: etcd's `server/storage/schema`; `docs/internals/disk-format.md`; `docs/internals/decisions/storage.md`.
 
 mod bolt;
 mod key_map;

@@ -8,8 +8,8 @@
 //! The read enters this chain at the key's first later change that the index `idx` lists, or else at the current version.
 //! `idx` lists every deletion, because no later change leads back to a deletion. To keep the chain short, it also lists
 //! every [`STRIDE`]th version of a key. Indexing every overwrite would add a third memtable insertion, the main cost of
-//! a put (`docs/decisions/storage.md`). A read of many keys skips most of these chains with *hints*: the cached
-//! position of each key's first change after the read revision.
+//! a put (`docs/internals/decisions/storage.md`). A read of many keys skips most of these chains with *hints*: the
+//! cached position of each key's first change after the read revision.
 //!
 //! A compaction applied after the view was taken can drop history during the read (see
 //! [`conclave_storage::engine::Engine::drop_history`]). The read may then find an `idx` entry without its change ([`MissingHistory`]),

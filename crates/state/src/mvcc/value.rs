@@ -1,4 +1,4 @@
-//! Encodes the values of the MVCC column families. See `docs/disk-format.md`.
+//! Encodes the values of the MVCC column families. See `docs/internals/disk-format.md`.
 //!
 //! Each value starts with a layout version byte, and old layouts must stay readable. Numbers are LEB128 varints, with
 //! lease IDs in two's complement. Decoding borrows from its input. The engine has already verified the checksum, so a

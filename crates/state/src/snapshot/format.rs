@@ -1,4 +1,5 @@
-//! The snapshot format: a header (`head`), blocks of records and a footer (`end`). See also `docs/disk-format.md`.
+//! The snapshot format: a header (`head`), blocks of records and a footer (`end`). See also
+//! `docs/internals/disk-format.md`.
 //!
 //! A *family* is one ordered key space of the store. The *ConfState* is Raft's list of members.
 //!

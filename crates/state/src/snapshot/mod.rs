@@ -30,7 +30,7 @@
 //! `node` and `peer` handle files, sockets, timeouts, authorization and when to send a snapshot.
 //! `state::State::install` installs one.
 //!
-//! References: the Raft paper, section 7; `docs/disk-format.md` for the format.
+//! References: the Raft paper, section 7; `docs/internals/disk-format.md` for the format.
 
 mod format;
 

@@ -10,7 +10,7 @@
 //! recognised after authentication was turned on or off. Any other user's is stored under a *scoped key*, a hash of the
 //! user's name and the key.
 //!
-//! Each key has two records. `docs/disk-format.md` describes their values.
+//! Each key has two records. `docs/internals/disk-format.md` describes their values.
 //!
 //! - `Key::Request(key)` holds a [`Remembered`], for lookups.
 //! - `Key::RequestAge(sequence number)` holds the key, so that the oldest one can be found and evicted.

@@ -54,7 +54,8 @@
 //! (`lease::Expiry`), dropping compacted history (`engine`, driven by `node`), and the storage quota, which apply never
 //! derives from a local size.
 //!
-//! References: etcd's `server/etcdserver/txn` and `api/v3rpc/key.go` for behavior; `docs/disk-format.md` for values.
+//! References: etcd's `server/etcdserver/txn` and `api/v3rpc/key.go` for behavior; `docs/internals/disk-format.md` for
+//! values.
 
 mod apply;
 mod authorize;

@@ -4,7 +4,7 @@
 //! it. Results, errors and the order of checks follow ZooKeeper 3.9 (`PrepRequestProcessor` and `DataTree`).
 //!
 //! [`Tree`] reads. `command` applies a log entry: `session` decides whether it is the session's next write, `write`
-//! checks its operations, and `edit` stores their result. `docs/disk-format.md` describes the records.
+//! checks its operations, and `edit` stores their result. `docs/internals/disk-format.md` describes the records.
 //!
 //! # Invariants
 //!

@@ -11,7 +11,7 @@
 use super::{Family, Key};
 use crate::types::Revision;
 
-/// Layout byte of the values in `gone` (`docs/disk-format.md`).
+/// Layout byte of the values in `gone` (`docs/internals/disk-format.md`).
 const GONE_V1: u8 = 1;
 
 /// Returns whether no read at or above `floor`, the compacted revision, needs this entry:

@@ -1,7 +1,7 @@
 //! The on-disk encoding of all keys.
 //!
-//! A variant's encoding sorts in the order of its fields, for any user bytes. `docs/disk-format.md` documents the
-//! format, and golden vectors in the tests pin it.
+//! A variant's encoding sorts in the order of its fields, for any user bytes. `docs/internals/disk-format.md` documents
+//! the format, and golden vectors in the tests pin it.
 
 use std::borrow::Cow;
 

@@ -1,8 +1,8 @@
 //! Reads many keys of one family at once.
 //!
 //! Leases that expire together, and often their keys, are adjacent. Stepping a cursor is much cheaper than a lookup in
-//! every table (`docs/decisions/storage.md`), so keys are read by cursor while they stay close together, and the rest
-//! are looked up.
+//! every table (`docs/internals/decisions/storage.md`), so keys are read by cursor while they stay close together, and
+//! the rest are looked up.
 
 use bytes::Bytes;
 

@@ -2,7 +2,8 @@
 //!
 //! The store keeps the number of keys in each of a series of key ranges, called *buckets*. To create or delete a key,
 //! the writer seeks to the key's bucket and updates its count. The few buckets are thus overwritten constantly, and
-//! RocksDB would search thousands of versions for a value that the writer itself wrote (`docs/decisions/storage.md`).
+//! RocksDB would search thousands of versions for a value that the writer itself wrote
+//! (`docs/internals/decisions/storage.md`).
 //!
 //! `ValueCache` owns this cache, and reports every write to it, so that it always matches the newest state.
 

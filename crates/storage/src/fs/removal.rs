@@ -1,7 +1,7 @@
 //! Deletes large files in small steps.
 //!
 //! A file system mounted with `discard` trims an entire file at once and stalls all syncs meanwhile: half a second for
-//! 700 MB. Files are therefore unlinked immediately and truncated gradually (`docs/decisions/storage.md`).
+//! 700 MB. Files are therefore unlinked immediately and truncated gradually (`docs/internals/decisions/storage.md`).
 //! There is no delay when disk space is low, and nothing is left behind if the process exits.
 
 use std::{

@@ -29,7 +29,8 @@ pub(super) const CONSUL_HOLDERS: &[u8] = b"/consul/~state/holders/";
 const REGISTRATIONS: &[u8] = b"conclave/registry/";
 const NODES: &[u8] = b"conclave/registry/_nodes/";
 const CONSUL_SESSIONS: &[u8] = b"/consul/~state/sessions/";
-/// Prefixes in the order in which their keys are written (`docs/disk-format.md`). A key belongs to the first match.
+/// Prefixes in the order in which their keys are written (`docs/internals/disk-format.md`). A key belongs to the first
+/// match.
 pub(super) const DEPENDENT: [&[u8]; 5] = [CONSUL_META, CONSUL_HOLDERS, NODES, REGISTRATIONS, CONSUL_SESSIONS];
 
 /// Keys by the source revision that orders them.

@@ -44,7 +44,7 @@ pub(super) struct Put {
 /// Changes by destination key. `None` deletes the key.
 pub(super) type Changes = BTreeMap<Bytes, Option<Put>>;
 
-/// The value of the checkpoint, as JSON (`docs/disk-format.md`).
+/// The value of the checkpoint, as JSON (`docs/internals/disk-format.md`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
     version: u32,

@@ -1,6 +1,6 @@
 //! Finds the data that needs more than a copy of its keys and values. Performs no I/O.
 //!
-//! A copied key has a new version and new revisions. These recipes depend on them (`docs/clients/recipe-keys.md`):
+//! A copied key has a new version and new revisions. These recipes depend on them (`docs/internals/recipe-keys.md`):
 //!
 //! | Recipe | Depends on | Action of `--finish` |
 //! |---|---|---|

@@ -1,5 +1,5 @@
 //! Recognizes the keys of recipes, which depend on each other, on versions and on revisions
-//! (`docs/clients/recipe-keys.md`). A put cannot bring those back, so a revert leaves them.
+//! (`docs/internals/recipe-keys.md`). A put cannot bring those back, so a revert leaves them.
 //!
 //! *Invariant:* a revert never makes ordinary keys look like a recipe, so it never refuses its own undoing. For that, the
 //! clues of both states count together, and `writer` separates the keys that [`configuration_copy`] names.

@@ -221,7 +221,7 @@ pub(crate) async fn key_layouts_match_the_documentation(store: Store) {
         .collect::<String>()
         .replace(&format!("{:x}", session.id()), "LEASE")
         .replace(&session.id().to_string(), "LEASE");
-    let page = std::fs::read_to_string(conclave_tests::process::root().join("docs/clients/recipe-keys.md")).unwrap();
+    let page = std::fs::read_to_string(conclave_tests::process::root().join("docs/internals/recipe-keys.md")).unwrap();
     assert!(
         page.contains(&format!("```text\n{found}```")),
         "a layout has changed, and needs another version:\n{found}"

@@ -176,7 +176,7 @@ impl<Io: LogIo> Core<Io> {
     /// Returns whether a member is ready to vote, or `None` if the leader does not track it.
     ///
     /// A member installing a snapshot appears caught up, but accepts few or no entries until done. A quorum that needed
-    /// it would stall (`docs/decisions/cluster.md`).
+    /// it would stall (`docs/internals/decisions/cluster.md`).
     pub(crate) fn is_ready(&self, member: MemberId, due: LogIndex) -> Option<bool> {
         let raft = &self.raw.raft;
         let member_matched = raft.prs().get(member.0)?.matched;

@@ -1,4 +1,4 @@
-//! A real nginx follows its configuration, with the commands of `docs/configuration.md`.
+//! A real nginx follows its configuration, with the commands of `docs/share-configuration.md`.
 
 use std::fs;
 
@@ -101,7 +101,7 @@ impl Site {
 async fn nginx_follows_through_a_rolling_restart_and_bad_pushes_are_undone() -> Result<()> {
     let mut cluster = Cluster::bootstrap(Kind::Conclave, 3, &[]).await?;
     let read = |page: &str| fs::read_to_string(root().join(page));
-    let page = read("docs/configuration.md")? + &read("docs/operations/undo.md")?;
+    let page = read("docs/share-configuration.md")? + &read("docs/operations/undo.md")?;
     let site = Site { machine: Machine::new().await?, endpoints: cluster.urls().join(","), page };
     let machine = &site.machine;
     fs::write(machine.path("nginx.conf"), NGINX_CONF.replace("DIR", &machine.dir.path().to_string_lossy()))?;
@@ -118,7 +118,7 @@ async fn nginx_follows_through_a_rolling_restart_and_bad_pushes_are_undone() -> 
 #[tokio::test]
 async fn the_sidecar_of_the_pod_reloads_nginx() -> Result<()> {
     let machine = Machine::new().await?;
-    let page = fs::read_to_string(root().join("docs/configuration.md"))?;
+    let page = fs::read_to_string(root().join("docs/share-configuration.md"))?;
     let site = Site { endpoints: machine.server.url(), machine, page };
     let machine = &site.machine;
     fs::write(machine.path("nginx.conf"), NGINX_CONF.replace("DIR", &machine.dir.path().to_string_lossy()))?;

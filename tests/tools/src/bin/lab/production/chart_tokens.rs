@@ -1,4 +1,4 @@
-//! Follows "Accept ServiceAccount tokens" in `docs/kubernetes/without-operator.md`.
+//! Follows "Accept ServiceAccount tokens" in `docs/kubernetes/install.md`.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Measures the comparison in `docs/benchmarking.md`. Both kinds of candidate have their default settings.
+//! Measures the comparison in `docs/internals/benchmarking.md`. Both kinds of candidate have their default settings.
 //!
 //! Candidates run in the nodes' networks but not in Pods, so that no kubelet restarts a leader.
 

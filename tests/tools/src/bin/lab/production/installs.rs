@@ -72,7 +72,7 @@ pub(super) fn deploy(release: &Release, state: &Path) -> Result<()> {
     as_user("kubectl config rename-context lab kind-lab")?;
     as_user(&format!("kubectl config set-context --current --namespace={}", release.namespace))?;
     as_user("scripts/deploy.sh")?;
-    let guide = fs::read_to_string(root().join("docs/kubernetes/quickstart.md"))?;
+    let guide = fs::read_to_string(root().join("docs/kubernetes/install-with-operator.md"))?;
     let commands = guide.lines().filter(|line| line.starts_with("    kubectl") && line.contains("greeting"));
     let outputs = commands.map(as_user).collect::<Result<Vec<_>>>()?;
     ensure!(outputs == ["OK", "greeting\nhello", "greeting\nhello"], "{outputs:?}");
