@@ -148,6 +148,7 @@ impl Services {
 
         let jwt = config.tokens.jwt.as_ref().map(Jwt::load).transpose().map_err(|error| error.to_string())?;
         let traces = config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new);
+        let probe = Box::new(StatusProbe { shared: Arc::clone(&http) });
         let common = Common {
             limits: api_limits(config),
             readers,
@@ -161,10 +162,7 @@ impl Services {
             traces,
             signals,
             busy: Busy::new(config.gates.stop_on_defragment),
-            inspector: Arc::new(Inspector::new(
-                Box::new(StatusProbe { shared: Arc::clone(&http) }),
-                Arc::clone(&http.lock_clients),
-            )),
+            inspector: Arc::new(Inspector::new(probe, Arc::clone(&http.lock_clients))),
             waiter_permits: waiter_permits(),
             queue_watchers: Arc::default(),
             registry: Arc::clone(&http.registry),
