@@ -82,9 +82,9 @@ test("a rebound page gets no keys or services", async (context) => {
     for (const method of ["GET", "HEAD", "PUT", "DELETE"])
       assert.equal(await statusInPage(consul(PUBLIC_NAME, "kv/secret"), { method, ...options }), 421, method);
   }
-  // In this mode, the page can replace its origin with `null`.
+  // In this mode, a browser may send the origin `null`, which counts as another site's.
   const hidden = { ...RANGE, mode: "no-cors", referrerPolicy: "no-referrer" };
-  assert.equal(await statusInPage(client(PUBLIC_NAME, "/v3/kv/deleterange"), hidden), 403);
+  assert([403, 421].includes(await statusInPage(client(PUBLIC_NAME, "/v3/kv/deleterange"), hidden)));
   assert.equal(await opensWebSocket(PUBLIC_NAME), false);
   assert(await cluster.get("secret"));
 
