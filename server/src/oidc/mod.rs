@@ -19,7 +19,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{Arc, mpsc},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use conclave_api::RefreshSchedule;
@@ -39,6 +39,8 @@ const MIN_READ_INTERVAL: Duration = Duration::from_millis(50);
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest time for which a member accepts a key that a reachable issuer has withdrawn.
 const MAX_FETCH_INTERVAL: Duration = Duration::from_secs(300);
+/// An issuers file that is missing for less than this is being replaced. A withdrawal ends streams, and cannot be undone.
+const MAX_REPLACEMENT_TIME: Duration = Duration::from_secs(2);
 /// How long a member without saved keys waits for them before it serves clients.
 const FIRST_FETCH_WAIT: Duration = Duration::from_secs(2);
 
@@ -55,6 +57,7 @@ pub(crate) fn start(sources: &[Source], data_dir: &Path) -> Result<Arc<TrustedIs
             saved_at: data_dir.join("oidc").join(source.file_name()),
             list: IssuerList::default(),
             schedule: Arc::default(),
+            presence: Presence::NeverSeen,
             is_saved: true,
             error: None,
         };
@@ -89,6 +92,25 @@ pub(crate) fn start(sources: &[Source], data_dir: &Path) -> Result<Arc<TrustedIs
     Ok(trusted)
 }
 
+/// Whether a source exists. Only the issuers file can be missing.
+#[derive(Clone, Copy)]
+enum Presence {
+    /// The file was missing when the member started, so its saved keys get no time.
+    NeverSeen,
+    Present,
+    MissingSince(Instant),
+}
+
+impl Presence {
+    fn after(self, is_absent: bool, now: Instant) -> Self {
+        match self {
+            _ if !is_absent => Self::Present,
+            Self::Present => Self::MissingSince(now),
+            Self::NeverSeen | Self::MissingSince(_) => self,
+        }
+    }
+}
+
 struct Follower {
     trusted: Arc<TrustedIssuers>,
     number: usize,
@@ -97,6 +119,7 @@ struct Follower {
     /// The last good content of the source.
     list: IssuerList,
     schedule: Arc<RefreshSchedule>,
+    presence: Presence,
     is_saved: bool,
     /// Why the last refresh failed.
     error: Option<String>,
@@ -129,7 +152,13 @@ impl Follower {
     }
 
     fn update(&mut self) -> Result<(), String> {
-        let list = self.source.read(&self.list)?;
+        self.presence = self.presence.after(self.source.is_absent(), Instant::now());
+        let list = match self.presence {
+            Presence::Present => self.source.read()?,
+            Presence::MissingSince(since) if since.elapsed() < MAX_REPLACEMENT_TIME => return Ok(()),
+            // The names stay taken. Otherwise another source of the same name would inherit their bindings.
+            Presence::NeverSeen | Presence::MissingSince(_) => self.list.without_keys(),
+        };
         if list == self.list {
             return Ok(());
         }

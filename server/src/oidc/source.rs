@@ -74,7 +74,7 @@ struct KeySet {
 }
 
 impl IssuerList {
-    fn without_keys(&self) -> Self {
+    pub(super) fn without_keys(&self) -> Self {
         let issuers = self.issuers.iter().map(|issuer| ListedIssuer { keys: Vec::new(), ..issuer.clone() });
         Self { issuers: issuers.collect() }
     }
@@ -141,10 +141,8 @@ impl Source {
         matches!(self, Self::IssuersFile(path) if path.try_exists().is_ok_and(|exists| !exists))
     }
 
-    pub(super) fn read(&self, last: &IssuerList) -> Result<IssuerList, String> {
+    pub(super) fn read(&self) -> Result<IssuerList, String> {
         match self {
-            // The names stay taken. Otherwise another source of the same name would inherit their bindings.
-            Self::IssuersFile(_) if self.is_absent() => Ok(last.without_keys()),
             Self::IssuersFile(path) => read_json(path),
             Self::Flag { keys, audience, .. } => {
                 let (url, KeySet { keys }) = keys.read()?;

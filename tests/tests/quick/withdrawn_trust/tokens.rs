@@ -195,8 +195,12 @@ async fn a_removed_issuer_loses_its_streams_and_locks() -> Result<()> {
         })
         .await?;
 
-        // The issuer replaces all its keys at once.
+        // The file is replaced in two steps. A token with an unknown key makes the member look between them.
         let renewed = Issuer::new();
+        fs::remove_file(&file)?;
+        site.until_accepted(&renewed.token("job", HOUR), false).await?;
+
+        // The issuer replaces all its keys at once.
         list(file.path(), &[entry(&other), entry(&renewed)])?;
         site.until_accepted(&renewed.token("job", HOUR), true).await?;
         ensure!(in_time("a lock", session.mutex("b/second").lock()).await??.is_protected());
