@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn the_page_has_the_exact_commands() {
-        let page = std::fs::read_to_string(root().join("docs/benchmarks.md")).unwrap();
+        let page = std::fs::read_to_string(root().join("docs/internals/measurements.md")).unwrap();
         for command in [PUT, GET] {
             assert!(page.contains(&format!("benchmark {command} --total={REQUESTS}\n")), "{command}");
         }

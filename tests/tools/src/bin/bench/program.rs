@@ -32,7 +32,7 @@ enum Command {
     /// The same loads on Conclave and on etcd, ZooKeeper, Consul or another build (the default)
     #[command(alias = "bench")]
     Compare(Comparison),
-    /// Measure all figures of docs/benchmarks.md, and update it
+    /// Measure all figures of docs/benchmarks.md and docs/internals/measurements.md, and update them
     Publish(results::Selection),
     /// Failure detection, log entries, memory and node watchers of `conclavectl consul agent`, beside Consul
     Agents(agents::Plan),

@@ -160,7 +160,7 @@ fn load(dir: &Path, section: &str) -> Result<Run> {
 ///
 /// # Errors
 /// Fails if a page's markers are invalid, or stored samples cannot be read.
-fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
+fn generate_from(dir: &Path) -> Result<[(&'static str, String); 4]> {
     let mut pages = BTreeMap::new();
     let mut sources: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for name in SECTIONS.iter().map(|(name, ..)| *name).filter(|name| path_of(dir, name).exists()) {
@@ -174,9 +174,14 @@ fn generate_from(dir: &Path) -> Result<[(&'static str, String); 3]> {
     let mut texts: BTreeMap<_, _> = SECTIONS.iter().map(|(name, ..)| (*name, text_of(name))).collect();
     texts.insert("summary", summary.table());
     texts.extend(pages.get("threads").map(|page| ("threads", thread_costs(page))));
+    let no_jobs = jobs::Ranking::default();
+    let ranking = pages.get("jobs").map_or(&no_jobs, |page| &page.jobs);
+    texts.insert("common-jobs", ranking.common_table());
+    texts.insert("lost-jobs", ranking.losses_table());
     texts.insert("source", describe_sources(sources));
     Ok([
         fill_in("docs/benchmarks.md", &texts)?,
+        fill_in("docs/internals/measurements.md", &texts)?,
         fill_in("docs/operations/sizing.md", &texts)?,
         ("docs/benchmarks/summary.svg", summary.chart()),
     ])

@@ -1,6 +1,6 @@
 //! Measures many resting sessions on three members, and what an application costs in each language.
 //!
-//! Each case has a new cluster and the machine to itself. `docs/benchmarks.md` has the method.
+//! Each case has a new cluster and the machine to itself. `docs/internals/measurements.md` has the method.
 
 use std::{slice, time::Instant};
 

@@ -82,8 +82,8 @@ impl Summary {
     }
 
     pub(super) fn table(&self) -> String {
-        let rows =
-            self.0.iter().map(|line| vec![format!("[{}](#{})", line.label, line.section), hundredths(line.ratio)]);
+        let link = |line: &Line| format!("[{}](internals/measurements.md#{})", line.label, line.section);
+        let rows = self.0.iter().map(|line| vec![link(line), hundredths(line.ratio)]);
         table(&["Lower is better", "Conclave ÷ etcd"], rows)
     }
 

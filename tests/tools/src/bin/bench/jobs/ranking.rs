@@ -9,6 +9,40 @@ use crate::report::{MissedLimits, digits, hundredths, table};
 /// Two samples of one job can differ by this much, so less growth does not affect a row's rank.
 const NOTABLE_GROWTH: f64 = 1.5;
 
+const HEADERS: [&str; 10] =
+    ["Job", "Through", "Size", "Time", "CPU", "Growth", "Beside", "Time ratio", "CPU ratio", "Goal"];
+/// The columns of `docs/benchmarks.md`, which shows neither growth nor goals.
+const SHORT_COLUMNS: [usize; 8] = [0, 1, 2, 3, 4, 6, 7, 8];
+/// The name of a peer begins with one of these, unless that peer is Conclave itself.
+const OTHER_SYSTEMS: [&str; 4] = ["etcd", "Consul", "PostgreSQL", "ZooKeeper"];
+/// The jobs by which users choose a system, in the order of `docs/benchmarks.md`.
+const COMMON_JOBS: &[&str] = &[
+    "Go: A second of rest",
+    "Go: Put a key",
+    "Go: Get a key",
+    "Go: Compare and put",
+    "Go: Put a key and see its event",
+    "Go: List all keys",
+    "Go: Lock and unlock",
+    "Go: Campaign and resign",
+    "Go: Register an instance and leave",
+    "Python: Put a key",
+    "Python: Get a key",
+    "Rust: Lock and unlock",
+    "Rust: List a service",
+    "conclavectl: `lock -- true`",
+    "conclavectl: `get --prefix`",
+    "conclavectl: `del --prefix`",
+    "conclavectl: `snapshot save`",
+    "Consul: Register all instances",
+    "Consul: List 100 healthy instances",
+    "Consul: Lock and unlock",
+    "DNS: Resolve a service",
+    "ZooKeeper: `getData`, 64 clients",
+    "ZooKeeper: `setData`, 64 clients",
+    "ZooKeeper: Hand over a lock",
+];
+
 /// The cost of doing a job once. A resting load has no time, and the CPU time of one second.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(super) struct Cost {
@@ -82,11 +116,20 @@ impl Row {
         self.against_goal().is_some_and(|(_, value, limit)| value.is_none_or(|value| value > limit))
     }
 
+    /// Returns whether another system takes less time or less CPU time, at either size.
+    fn is_loss(&self) -> bool {
+        let peer = self.peer.as_deref().unwrap_or_default();
+        OTHER_SYSTEMS.iter().any(|system| peer.starts_with(*system)) && self.ratios().any(|ratio| ratio > 1.0)
+    }
+
+    fn ratios(&self) -> impl Iterator<Item = f64> {
+        [(0, TIME), (0, CPU), (1, TIME), (1, CPU)].map(|(size, field)| self.ratio(size, field)).into_iter().flatten()
+    }
+
     /// The highest of the ratios and of notable growth. A goal above 1 says that its baseline does less.
     fn severity(&self) -> f64 {
-        let ratios = [0, 1].into_iter().flat_map(|size| [TIME, CPU].map(|field| self.ratio(size, field))).flatten();
         let allowed = self.against_goal().map_or(1.0, |(.., limit)| limit.max(1.0));
-        ratios.chain(self.growth().filter(|growth| *growth > NOTABLE_GROWTH)).fold(0.0, f64::max) / allowed
+        self.ratios().chain(self.growth().filter(|growth| *growth > NOTABLE_GROWTH)).fold(0.0, f64::max) / allowed
     }
 
     fn cells(&self) -> Vec<String> {
@@ -111,6 +154,11 @@ impl Row {
             self.against_goal().map(|(name, _, limit)| format!("{name} {limit}, {verdict}")).unwrap_or_default(),
         ]
     }
+}
+
+fn short_table(rows: &[&Row]) -> String {
+    let shorten = |cells: Vec<String>| Vec::from(SHORT_COLUMNS.map(|column| cells[column].clone()));
+    table(&SHORT_COLUMNS.map(|column| HEADERS[column]), rows.iter().map(|row| shorten(row.cells())))
 }
 
 fn thousands(number: u32) -> String {
@@ -145,9 +193,21 @@ impl Ranking {
     }
 
     pub(crate) fn markdown(&self) -> String {
-        const HEADERS: [&str; 10] =
-            ["Job", "Through", "Size", "Time", "CPU", "Growth", "Beside", "Time ratio", "CPU ratio", "Goal"];
         table(&HEADERS, self.0.iter().map(Row::cells))
+    }
+
+    /// Renders the jobs by which users choose a system.
+    pub(crate) fn common_table(&self) -> String {
+        let rows: Vec<_> =
+            COMMON_JOBS.iter().filter_map(|name| self.0.iter().find(|row| row.name() == *name)).collect();
+        short_table(&rows)
+    }
+
+    /// Renders every job in which another system is ahead, grouped by that system.
+    pub(crate) fn losses_table(&self) -> String {
+        let mut rows: Vec<_> = self.0.iter().filter(|row| row.is_loss()).collect();
+        rows.sort_by_key(|row| row.peer.clone());
+        short_table(&rows)
     }
 
     /// Fails if a job did.
@@ -190,5 +250,19 @@ mod tests {
         assert_eq!(jobs, ["failed", "missed", "growing", "slow when small", "proportional"]);
         assert!(ranking.markdown().contains("| 0.25 → 0.53 | time 0.5, **missed** |"), "{}", ranking.markdown());
         assert!(ranking.check().is_err());
+    }
+
+    #[test]
+    fn the_losses_are_those_to_other_systems_at_either_size() {
+        let beside = |peer: &str, row: Row| Row { peer: Some(peer.to_owned()), ..row };
+        let ranking = Ranking::of(vec![
+            beside("etcd, from Go", row("slow when small", [[2.0, 1.0], [2.0, 4.0]])),
+            beside("etcd", row("faster", [[1.0, 2.0], [1.0, 2.0]])),
+            beside("0.6.0", row("slower than before", [[2.0, 1.0], [2.0, 1.0]])),
+        ]);
+
+        let table = ranking.losses_table();
+        let jobs: Vec<_> = table.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next()).collect();
+        assert_eq!(jobs, ["Job", "slow when small"]);
     }
 }
