@@ -24,7 +24,9 @@ including daemons, have exited. The helpers of GnuPG and OpenSSH do not count.
 If the lock is lost or about to expire, or if --check fails, all are stopped and the exit code is 75. If this command is
 killed, so are they.
 
-If the program is `conclavectl service register`, its --check is also this command's, unless this one has its own.")]
+If the program is `conclavectl service register`, its --check is also this command's, unless this one has its own.
+That check keeps its interval and timeout. The start period and thresholds are this command's, and by default at least
+those of the inner command. An inner --stop-after is then refused.")]
 #[command(mut_arg("failures_before_critical", |count| {
     count.help("Consecutive failed probes after which the program is stopped [default: 3]")
 }))]
@@ -40,7 +42,7 @@ pub(crate) struct Lock {
     /// NAME, and optionally a program with its arguments
     #[arg(value_name = "NAME [PROGRAM ARG...]")]
     pub(crate) args: Vec<OsString>,
-    /// Maximum time until the lock is released if this command dies, such as 30 or 30s
+    /// TTL of the lock's session, such as 30 or 30s; the program survives an outage of a third of this time
     #[arg(long, default_value = "10", value_parser = value::seconds)]
     pub(crate) ttl: i64,
     /// Exit with code 73 if another client holds the lock
