@@ -379,7 +379,7 @@ fn links_of_the_docs_resolve() {
 
 #[test]
 fn tests_cited_in_the_docs_exist() {
-    let pages = ["docs/guarantees.md", "docs/threat-model.md"]
+    let pages = ["docs/guarantees.md", "docs/threat-model.md", "docs/internals/attacks.md"]
         .map(|page| fs::read_to_string(root().join(page)).expect("UTF-8"));
     let (page, sources) = (pages.concat(), sources());
     let named: Vec<_> = page.split('`').skip(1).step_by(2).filter_map(|quoted| quoted.split_once("::")).collect();
