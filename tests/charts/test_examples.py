@@ -128,7 +128,7 @@ class Copies(unittest.TestCase):
         environment = with_operator["containers"][0]["env"]
         environment[3:5] = [{"name": "CONCLAVECTL_ENDPOINTS", "value": "demo-conclave:2379"}]
         [_ca, token] = with_operator["volumes"][-1]["projected"]["sources"]
-        token["serviceAccountToken"]["audience"] = "demo-conclave.NAMESPACE.svc"
+        token["serviceAccountToken"]["audience"] = "demo-conclave.default.svc"
         with_operator["volumes"][-1]["projected"]["sources"] = [token]
 
         self.assertEqual(pod_spec("web-without-operator.yaml"), with_operator)

@@ -1,5 +1,8 @@
 # One Pod runs a stock image's web server and registers it. The other waits for the lock.
 # This is web.yaml for the chart without the operator: in the cluster's namespace, and without TLS.
+# The names of the lock and the service end with the Pods' namespace, so a copy in another namespace has its own leader.
+# If Conclave is not in the namespace `default`, change the token's audience. If the Pods are not in Conclave's
+# namespace, admit theirs in `networkPolicy.clients`, and change the endpoint to demo-conclave.NAMESPACE.svc:2379.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web}
@@ -44,6 +47,6 @@ spec:
         - name: conclave-login
           projected:
             sources:
-              - serviceAccountToken: {path: token, audience: demo-conclave.NAMESPACE.svc, expirationSeconds: 600}
+              - serviceAccountToken: {path: token, audience: demo-conclave.default.svc, expirationSeconds: 600}
 ---
 {apiVersion: v1, kind: ServiceAccount, metadata: {name: web}}
