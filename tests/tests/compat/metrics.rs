@@ -1,4 +1,4 @@
-//! Compares `/metrics` of three-member etcd and Conclave clusters with the table in `docs/etcd-compatibility.md`.
+//! Compares `/metrics` of three-member etcd and Conclave clusters with the table in `docs/internals/other-systems.md`.
 
 use std::{collections::BTreeMap, fs};
 
@@ -56,7 +56,7 @@ async fn scrape_leader(kind: Kind) -> Result<Families> {
 
 /// Reads the table: the first column names metrics, and the second gives their status in Conclave.
 fn table() -> Result<BTreeMap<String, String>> {
-    let page = fs::read_to_string(root().join("docs/etcd-compatibility.md"))?;
+    let page = fs::read_to_string(root().join("docs/internals/other-systems.md"))?;
     let (_, section) = page.split_once("\n## Metrics\n").context("no Metrics section")?;
     let section = section.split("\n## ").next().unwrap_or_default();
     let mut table = BTreeMap::new();
