@@ -83,7 +83,7 @@ Helm cannot make a deletion conditional.
 {{- fail (printf "the members of %s have Bitnami's peer URLs, so keep fromBitnami=true and clusterDomain=%s" $name $domain) }}
 {{- end }}
 {{- if and $.Values.fromBitnami (not $domain) }}
-{{- fail (printf "%s was installed without fromBitnami, which would change its peer URLs. If its volumes do come from Bitnami, see docs/operations/upgrade.md" $name) }}
+{{- fail (printf "%s was installed without fromBitnami, which would change its peer URLs. If its volumes do come from Bitnami, see docs/internals/old-data.md" $name) }}
 {{- end }}
 {{- end }}
 

@@ -12,7 +12,7 @@
 //! - An ID runs once. Repeating it returns the original outcome, which is kept for a day by default.
 //! - A stuck operation delays only those that need the same participant or step.
 //!
-//! Guarantees, costs and failures: `docs/clients/recipes.md`.
+//! Guarantees and failures: `docs/clients/recipes.md`. Costs: `docs/internals/recipe-keys.md`.
 
 mod backlog;
 mod journal;

@@ -12,7 +12,7 @@
 //! - A key's partition, given by [`slot_of`], never changes. Only partitions move.
 //! - Each node gets its share by weight, rounded up or down, with the fewest possible moves.
 //!
-//! Guarantees, costs and failures: `docs/clients/recipes.md`.
+//! Guarantees and failures: `docs/clients/recipes.md`. Costs: `docs/internals/recipe-keys.md`.
 
 mod assigner;
 mod cache;

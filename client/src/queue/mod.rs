@@ -23,7 +23,7 @@
 //! - The queue holds at most `max_jobs` jobs, including dead letters. Lowering that limit deletes none.
 //! - A put leaves space for a claim under a prefix quota, and each later move of a job frees about as much as it takes.
 //!
-//! Guarantees, costs and failures: `docs/clients/recipes.md`.
+//! Guarantees and failures: `docs/clients/recipes.md`. Costs: `docs/internals/recipe-keys.md`.
 
 mod candidates;
 mod claim;

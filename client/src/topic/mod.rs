@@ -22,7 +22,8 @@
 //! - Retention deletes a record only if the topic has a group, and every group has committed the record.
 //!   [`TopicOptions::drop_unread`] lifts that rule, and a consumer that misses records then gets an error.
 //!
-//! Guarantees, costs, failures, and when to use Kafka instead: `docs/clients/recipes.md`.
+//! Guarantees, failures, and when to use Kafka instead: `docs/clients/recipes.md`.
+//! Costs: `docs/internals/recipe-keys.md`.
 
 mod consumer;
 mod extent;
