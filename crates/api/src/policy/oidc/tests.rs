@@ -73,7 +73,9 @@ fn a_key_may_have_standard_base64_and_an_empty_method() {
 
 #[test]
 fn an_issuer_is_withdrawn_only_with_its_entry_or_its_last_key() {
-    let [(old, token), (new, _)] = samples().first_chunk().unwrap().clone();
+    // The samples for RSA share one key.
+    let (old, token) = samples().remove(0);
+    let (new, _) = samples().pop().unwrap();
     let issuer = |audience, keys: &[&Value]| {
         let keys: Vec<_> = keys.iter().copied().cloned().collect();
         Issuer::new("i", audience, Duration::from_secs(600), &keys).unwrap()
