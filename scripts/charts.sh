@@ -288,5 +288,5 @@ if command -v micromamba >/dev/null; then
 else
   echo "skipped: no micromamba: the charts are not tested with an API server" | tee -a "${CONCLAVE_SKIPS:-/dev/null}"
 fi
-HELM=$helm CONCLAVE_BIN=$(realpath "$CONCLAVE_BIN") "$cache/bin/python" -B -m unittest discover tests/charts
+HELM=$helm CONCLAVE_BIN=$(realpath "$CONCLAVE_BIN") "$cache/bin/python" -B -m unittest discover tests/charts --durations 10
 echo "step passed: charts"

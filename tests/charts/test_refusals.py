@@ -30,7 +30,7 @@ class Refusals(Operated):
         current_charts, self.charts = self.charts, self.unpack_previous_charts()
         with previous_programs:
             self.run_operator({})
-            self.declare("billing")
+            self.declare("billing", auth="Disabled")
             self.has_cluster = True
             self.until_reported(CLUSTER, "True ")
             self.until("the user has a certificate", lambda: self.find("secrets/orders-user-billing"))
