@@ -73,6 +73,9 @@ class Defaults(unittest.TestCase):
             labels = first(render(values), "StatefulSet")["spec"]["template"]["metadata"]["labels"]
             self.assertEqual(labels.get(label), expected)
 
+            spec = first(render({**values, "tls": {"mode": "Disabled"}}, CLUSTER_CHART), "ConclaveCluster")["spec"]
+            self.assertEqual(spec.get("pod", {}).get("labels", {}).get(label), expected)
+
     def test_the_operators_cluster_has_a_policy_unless_it_has_tls(self) -> None:
         plain = {"tls": {"mode": "Disabled"}}
         self.assertTrue(has_policy(plain, CLUSTER_CHART))

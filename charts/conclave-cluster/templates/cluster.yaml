@@ -78,7 +78,15 @@ spec:
   {{- if ne .Values.auth "Unmanaged" }}
   auth: {{ .Values.auth }}
   {{- end }}
-  {{- range $part := list "image" "server" "pod" "service" "update" "repair" "rootPasswordSecret" "discovery" "zookeeper" }}
+  {{- /* The default policy does not admit the port of Istio's ambient mode, because that also leads to the peer port. */}}
+  {{- $pod := deepCopy (default dict .Values.pod) }}
+  {{- if and (eq .Values.tls.mode "Disabled") (include "conclave-cluster.hasPolicy" .) }}
+  {{- $_ := set $pod "labels" (merge (default dict $pod.labels) (dict "istio.io/dataplane-mode" "none")) }}
+  {{- end }}
+  {{- with $pod }}
+  pod: {{- toYaml . | nindent 4 }}
+  {{- end }}
+  {{- range $part := list "image" "server" "service" "update" "repair" "rootPasswordSecret" "discovery" "zookeeper" }}
   {{- with index $.Values $part }}
   {{ $part }}: {{- toYaml . | nindent 4 }}
   {{- end }}
