@@ -180,6 +180,16 @@ class Cases(Synced):
         self.assert_both_directions_work()
         self.assertTrue(sync.passes("readinessProbe"))
 
+    def test_a_sync_without_a_login_is_unready_while_one_is_needed(self) -> None:
+        self.member.ctl("auth", "disable")
+        sync = self.start_sync(login={})
+        self.until("the sync leads", sync.leads)
+
+        self.member.ctl("auth", "enable")
+        self.until("the sync is not ready", lambda: not sync.passes("readinessProbe"))
+        self.member.ctl("auth", "disable")
+        self.until("the sync is ready again", lambda: sync.passes("readinessProbe"))
+
     def replace_data(self, snapshot: str = "") -> None:
         self.member.kill()
         shutil.rmtree(self.root / "data")

@@ -40,6 +40,15 @@ pub(super) async fn close(presence: &mut Option<Presence>) {
     }
 }
 
+/// Returns whether only another login can help, so that the Pod must not look ready.
+fn needs_credentials(error: &Error) -> bool {
+    match error {
+        Error::Login(_) => true,
+        Error::Refused { text, .. } => text.contains("user name is empty"),
+        _ => false,
+    }
+}
+
 impl Candidate {
     /// Leaves both queues, but stays present with a new session. Otherwise the next term would have to assume that
     /// Conclave was restored, and would keep departed instances in their Services for a while.
@@ -67,6 +76,9 @@ impl Candidate {
             let Err(error) = self.lead(presence).await;
             tracing::warn!(%error, lock = self.election(), "cannot get or keep the lock; retrying");
             close(presence).await;
+            if needs_credentials(&error) {
+                self.metrics.set_ready(false);
+            }
 
             // A full store refuses the lock to every candidate, and that must not let the exports expire.
             if matches!(&error, Error::Refused { text, .. } if is_quota_error(text)) {

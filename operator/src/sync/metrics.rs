@@ -70,7 +70,7 @@ impl Metrics {
         self.last_renewal.set(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed());
     }
 
-    /// Whether this process has queued for the lock. A later outage does not change that.
+    /// Whether this process has queued for the lock. A later outage does not change that, but a refused login does.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.is_ready.load(Relaxed)
