@@ -283,6 +283,12 @@ impl Observed {
         let cluster = self.member_list()?.cluster;
         let disk = self.disks.get(&serial)?;
         let has_identity = (disk.cluster, disk.member) == (Some(cluster), Some(member));
+        // A late call of an abandoned restore can label the disk of a member that runs again. It would get no new Pod.
+        if has_identity && disk.retained {
+            let plan =
+                Plan::act(Step::ActivateDisk { serial }, format!("activating the disk of {serial}, which is in use"));
+            return Some(plan.only_if(Guard::Disk(serial, disk.stamp)));
+        }
         if has_identity && disk.location.as_ref() == self.location_of(serial) {
             return None;
         }

@@ -218,16 +218,7 @@ impl World {
         let is_lost =
             raft.zip(with_data).is_some_and(|(raft, with_data)| with_data < raft.quorum() || is_another(raft));
 
-        // If the status is lost while a call that labels an old disk is in flight, the label can reach a member that
-        // runs again. The operator leaves it, because an administrator may have set it to protect the disk.
-        let runs_on_retained_disk = !self.others.has_replaced()
-            && self
-                .pods
-                .keys()
-                .any(|serial| self.disks.get(serial).is_some_and(|disk| disk.retained && disk.member.is_some()));
-
         let healthy = match self.desired.lifecycle {
-            Lifecycle::Running if runs_on_retained_disk => matches!(plan, Plan::Settled | Plan::Blocked(_)),
             Lifecycle::Running if is_lost || is_unrecorded => matches!(plan, Plan::Blocked(_)),
             Lifecycle::Running => plan == Plan::Settled && self.is_as_requested() && self.is_spread(),
             Lifecycle::Hibernating | Lifecycle::Deleted => plan == Plan::Settled && self.pods.is_empty(),
