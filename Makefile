@@ -1,7 +1,7 @@
 # Each target installs the tools that it needs on Debian or Ubuntu, and honours CARGO_TARGET_DIR.
 
 .DEFAULT_GOAL := help
-.PHONY: help setup run cluster build test verify sim situations site mutants mutate sanitize fuzz lint chaos power rot lab bench jobs profile catchup changes leases availability locks queues apiserver scale size sync release format generate soak docs
+.PHONY: help setup run cluster build test verify sim situations site judges mutants mutate sanitize fuzz lint chaos power rot lab bench jobs profile catchup changes leases availability locks queues apiserver scale size sync release format generate soak docs
 
 help: ## Show this list
 	@awk -F':.*## ' '/^##@ / { print "\n" substr($$0, 5) } /^[a-z]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -53,9 +53,10 @@ flag = $(if $($(2)),--$(1) "$$$(2)")
 
 sim: ## Run the simulator (SEED, MINUTES)
 site: ## Test planned work, failures and traffic on a deployed site (PART)
+judges: ## Run etcd's history checker and Kubernetes' storage tests (PART, ROUNDS)
 mutants: ## Check that the tests find each planted defect
 sanitize: ## Run the threaded modules under the sanitizers
-sim site mutants sanitize:
+sim site judges mutants sanitize:
 	@scripts/$@.sh
 
 situations: ## Run each guarantee's scenario in many situations (SITUATION, SCENARIO)

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 
 test=(quick unit)
 verify=(quick_ignored cluster single compat faults tools situation_sample console site_sample other_tests doc_tests planted_copy charts dependencies lint)
-soak=(long_tests situations site ageing schedules simulator chaos power rot mutants crash_points differential kubernetes apiserver benchmarks packages semver fuzz sanitize)
+soak=(long_tests situations site ageing schedules simulator chaos power rot mutants crash_points differential judges kubernetes apiserver benchmarks packages semver fuzz sanitize)
 # These use the CPU while the other suites wait for their servers.
 busy=(unit other_tests doc_tests planted_copy charts dependencies lint)
 
@@ -230,6 +230,11 @@ prove_crash_points() {
 # 100,000 operations, a script that was not seen before; its seed is printed again with a difference.
 prove_differential() {
   scripts/proof.sh differential --ops 100000 --seed "$CONCLAVE_SEED"
+}
+
+# etcd's history checker and Kubernetes' storage tests, each with planted defects.
+prove_judges() {
+  scripts/judges.sh
 }
 
 # Every part of the lab, on a real Kubernetes of three nodes.
