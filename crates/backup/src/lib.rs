@@ -48,7 +48,6 @@ mod unversioned;
 mod part_buffer;
 mod progress;
 mod schedule;
-pub mod status_port;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

@@ -6,11 +6,12 @@
 //! as JSON.
 
 use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
+use conclave_net::status_port;
 use hyper::{Response, header::CONTENT_TYPE};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::{BackupError, Increment, Manifest, status_port};
+use super::{BackupError, Increment, Manifest};
 
 /// The variable with the port on which the operator asks for the progress.
 const STATUS_PORT: &str = "CONCLAVE_BACKUP_STATUS_PORT";

@@ -1,5 +1,5 @@
 //! Network building blocks that the server and `conclavectl` share: URLs, DNS, dialing, TLS, connection limits,
-//! messages to systemd, and the rule that keeps other web sites away from HTTP ports.
+//! messages to systemd, status ports, and the rule that keeps other web sites away from HTTP ports.
 
 pub mod connection_limits;
 pub mod dial;
@@ -9,6 +9,7 @@ pub mod lookup;
 pub mod network;
 pub mod reload;
 pub mod sites;
+pub mod status_port;
 pub mod systemd;
 pub mod tls;
 pub mod unary;

@@ -4,9 +4,8 @@
 
 use std::{convert::Infallible, future::pending};
 
-use conclave_backup::status_port;
 use conclave_client::{Backoff, Client, Session, State};
-use conclave_net::{systemd, url::Url};
+use conclave_net::{status_port, systemd, url::Url};
 use http::{Response, StatusCode};
 use tokio::sync::watch;
 

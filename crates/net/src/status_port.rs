@@ -2,7 +2,6 @@
 
 use std::{convert::Infallible, future::ready, io, net::Ipv6Addr, time::Duration};
 
-use conclave_net::sites::SitePolicy;
 use hyper::{Request, Response, body::Incoming, http, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use tokio::{
@@ -11,8 +10,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use crate::sites::SitePolicy;
+
 /// As in a member's flags, this includes IPv6 where the host has it.
-pub(crate) const ALL_ADDRESSES: &str = "0.0.0.0";
+pub const ALL_ADDRESSES: &str = "0.0.0.0";
 const MAX_CONNECTIONS: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
