@@ -1,6 +1,8 @@
 //! Network building blocks that the server and `conclavectl` share: URLs, DNS, dialing, TLS, connection limits,
 //! messages to systemd, status ports, and the rule that keeps other web sites away from HTTP ports.
+//! `atomic_file` writes the small files that they keep.
 
+pub mod atomic_file;
 pub mod connection_limits;
 pub mod dial;
 pub mod dns;

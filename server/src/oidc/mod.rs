@@ -14,8 +14,7 @@ mod source;
 mod trust;
 
 use std::{
-    fs,
-    io::{self, Write as _},
+    fs, io,
     path::{Path, PathBuf},
     sync::{Arc, mpsc},
     thread,
@@ -23,6 +22,7 @@ use std::{
 };
 
 use conclave_api::RefreshSchedule;
+use conclave_net::atomic_file;
 
 use self::{names::Claim, source::IssuerList};
 pub use self::{
@@ -196,14 +196,9 @@ impl Follower {
         let dir = self.saved_at.parent().expect("the file is in the data directory");
         fs::create_dir_all(dir)?;
 
-        let mut file = tempfile::NamedTempFile::new_in(dir)?;
-        file.write_all(&serde_json::to_vec(&self.list)?)?;
-        file.as_file().sync_all()?;
-        file.persist(&self.saved_at)?;
+        atomic_file::replace(&self.saved_at, &serde_json::to_vec(&self.list)?, atomic_file::PRIVATE)?;
         // The directory itself may be new.
-        for changed in [dir, &dir.join("..")] {
-            fs::File::open(changed)?.sync_all()?;
-        }
+        fs::File::open(dir.join(".."))?.sync_all()?;
         self.is_saved = true;
         Ok(())
     }

@@ -2,13 +2,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    env, fs,
-    io::{self, Write},
+    env, fs, io,
     os::unix::{ffi::OsStrExt, fs::DirBuilderExt},
     path::{Path, PathBuf},
 };
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use conclave_net::atomic_file;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -103,11 +103,7 @@ impl Saved {
         }
 
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let mut file = tempfile::NamedTempFile::new_in(dir)?;
-        file.write_all(&bytes)?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        fs::File::open(dir)?.sync_all()
+        atomic_file::replace(&path, &bytes, atomic_file::PRIVATE)
     }
 }
 
