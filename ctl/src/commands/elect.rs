@@ -9,7 +9,7 @@ use conclave_wire::{
 };
 
 use super::{
-    Invocation, bytes, rpc,
+    Invocation, bytes, locks, rpc,
     session::{Holder, Stop, warn_if_foreign},
 };
 use crate::{
@@ -50,7 +50,9 @@ async fn campaign(invocation: &Invocation, name: OsString, proposal: OsString) -
 
 /// Waits to be elected, prints the leader's key, and leads until a signal arrives or the key is lost.
 async fn lead(invocation: &Invocation, holder: &mut Holder, name: OsString, proposal: OsString) -> Result<(), Failure> {
-    let (guard, found) = holder.acquire(invocation, &bytes(name), bytes(proposal)).await?;
+    let name = bytes(name);
+    let describe_holder = async |token| locks::describe_holder(invocation, &name, token).await;
+    let (guard, found) = holder.acquire(&name, bytes(proposal), describe_holder).await?;
     invocation.print(&Printable::Get(found))?;
     holder.hold(&guard, "elect: session expired").await
 }

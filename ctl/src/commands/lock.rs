@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::{
     Invocation, bytes,
     death_proof::DeathProof,
-    nested, preflight, program,
+    locks, nested, preflight, program,
     program_check::ProgramCheck,
     readiness::Readiness,
     session::{Holder, Holding, Stop},
@@ -120,7 +120,8 @@ async fn acquire(
     name: &Bytes,
     limit: Option<Duration>,
 ) -> Result<(Guard, RangeResponse), Failure> {
-    let Some(limit) = limit else { return holder.acquire(invocation, name, Bytes::new()).await };
+    let describe_holder = async |token| locks::describe_holder(invocation, name, token).await;
+    let Some(limit) = limit else { return holder.acquire(name, Bytes::new(), describe_holder).await };
     let deadline = Deadline::after(limit);
     let text = str::from_utf8(name).map_err(|_| Failure::bad_args("--wait and --no-wait need a lock name in UTF-8"))?;
 
@@ -131,7 +132,7 @@ async fn acquire(
     if limit.is_zero() {
         return Err(Failure::new(code::BUSY, format!("the lock {} is held by another client", quote(name))));
     }
-    let waited = deadline.limit(holder.acquire(invocation, name, Bytes::new())).await;
+    let waited = deadline.limit(holder.acquire(name, Bytes::new(), describe_holder)).await;
     waited
         .ok_or_else(|| Failure::new(code::BUSY, format!("the lock {} was not granted within {limit:?}", quote(name))))?
 }

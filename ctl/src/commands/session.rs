@@ -3,14 +3,14 @@
 //! A session is a lease that heartbeats keep alive. It is *protected* for as long as the last heartbeat's response
 //! guarantees that it has not expired. After that, another client may hold its locks.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
 use conclave_client::{Backoff, Error, Guard, KeyValue, SessionOptions, State, placement::Shard, queue::Claim};
 use conclave_wire::{etcdserverpb as pb, mvccpb};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Invocation, locks, program::SIGTERM_TTL_DIVISOR, readiness::Readiness};
+use super::{Invocation, program::SIGTERM_TTL_DIVISOR, readiness::Readiness};
 pub(super) use crate::supervisor::Stop;
 use crate::{
     client::{Config, Deadline},
@@ -203,7 +203,7 @@ impl OpenSession {
     /// because only keys that already exist can block this waiter.
     ///
     /// Never completes: it runs beside the wait for the lock, and is dropped when that ends.
-    async fn explain_wait(&self, invocation: &Invocation, name: &[u8]) -> std::convert::Infallible {
+    async fn explain_wait(&self, name: &[u8], describe_holder: impl AsyncFn(i64) -> Option<String>) -> Infallible {
         sleep(NOTICE_DELAY).await;
         let queue = self.client.participants(&String::from_utf8_lossy(name), CHECKED_KEYS).await.unwrap_or_default();
         let ahead = || queue.iter().take_while(|kv| kv.lease != self.session.id());
@@ -213,7 +213,7 @@ impl OpenSession {
             if let Some(foreign) = ahead().find(|kv| is_foreign(name, &kv.key, kv.lease)) {
                 warn_if_foreign(name, foreign);
             }
-            if let Some(holder) = locks::describe_holder(invocation, name, first.create_revision).await {
+            if let Some(holder) = describe_holder(first.create_revision).await {
                 notice(holder);
             }
         }
@@ -321,11 +321,13 @@ impl Holder {
 
     /// Waits for the lock `name`, and returns it with a read of its key. If the session is lost meanwhile, this opens a
     /// new one and joins the end of the queue again. A signal ends the wait with an error.
+    ///
+    /// During a long wait, `describe_holder` gets the holder's fencing token, and returns a line to print.
     pub(super) async fn acquire(
         &mut self,
-        invocation: &Invocation,
         name: &Bytes,
         value: Bytes,
+        describe_holder: impl AsyncFn(i64) -> Option<String>,
     ) -> Result<(Guard, pb::RangeResponse), Failure> {
         let attempt = async |Self { current, stop, readiness, .. }: &mut Self| {
             let granted = async {
@@ -340,7 +342,7 @@ impl Holder {
                 () = stop.requested() => Ok(None),
                 () = current.session.ended() => Err(session_lost()),
                 granted = granted => granted,
-                never = current.explain_wait(invocation, name) => match never {},
+                never = current.explain_wait(name, &describe_holder) => match never {},
                 never = readiness.pass_once_queued(&current.client, &current.session, name) => match never {},
             }
         };
