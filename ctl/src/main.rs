@@ -13,6 +13,7 @@
 //!
 //! See each `mod.rs` for details, and `docs/conclavectl.md` for a comparison with etcdctl.
 
+mod arguments;
 mod cli;
 mod client;
 mod commands;
@@ -20,6 +21,7 @@ mod consul;
 mod contexts;
 mod failure;
 mod input;
+mod invocation;
 mod print;
 mod server_error;
 mod supervisor;

@@ -22,6 +22,7 @@ pub(crate) mod balancer;
 mod call;
 mod credential_file;
 mod http_client;
+mod macros;
 mod password;
 mod tls;
 mod token_expiry;
@@ -48,6 +49,7 @@ use conclave_client::{
 use credential_file::CredentialFile;
 pub(crate) use credential_file::{EARLIER_PASSWORDS, PasswordFile};
 pub(crate) use http_client::{HttpClient, METRICS, http_builder, innermost};
+pub(crate) use macros::{rpc, stub};
 pub(crate) use password::prompt as prompt_password;
 
 use crate::{

@@ -2,11 +2,12 @@
 
 use conclave_wire::etcdserverpb::{self as pb, alarm_request::AlarmAction, maintenance_client::MaintenanceClient};
 
-use super::{Invocation, endpoint, rpc};
+use super::endpoint;
 use crate::{
     cli::{Alarm, Globals},
-    client::{Client, Deadline, Fault, Repeat},
+    client::{Client, Deadline, Fault, Repeat, rpc},
     failure::Failure,
+    invocation::Invocation,
     print::Printable,
 };
 

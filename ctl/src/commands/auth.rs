@@ -2,11 +2,11 @@
 
 use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient};
 
-use super::{Invocation, rpc};
 use crate::{
     cli::{Auth, Globals},
-    client::{Client, Fault, Repeat},
+    client::{Client, Fault, Repeat, rpc},
     failure::Failure,
+    invocation::Invocation,
     print::{Printable, Users, emit},
     server_error::{Kind, ServerError},
 };

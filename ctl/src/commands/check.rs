@@ -11,18 +11,17 @@ use conclave_state::state;
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient};
 
 use super::{
-    Invocation,
     diagnose::{Page, metrics_endpoints},
     endpoint,
     load::{self, Load, Pacer, Worker},
-    rpc,
-    session::Stop,
 };
 use crate::{
     cli::{Check, CheckRun, Globals},
-    client::{Client, Deadline, Endpoint, Fault, METRICS, Repeat},
+    client::{Client, Deadline, Endpoint, Fault, METRICS, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{emit, quote, shell_word},
+    supervisor::Stop,
 };
 
 /// The loads of `check perf`: (name, writes per second, concurrent clients).

@@ -8,11 +8,12 @@ use conclave_wire::{
 };
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 
-use super::{Invocation, endpoint, member, rpc};
+use super::{endpoint, member};
 use crate::{
     cli::{Cluster, Globals},
-    client::{Client, Endpoint, Fault, Repeat},
+    client::{Client, Endpoint, Fault, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, draw, emit, escaped, warn},
     server_error::{Kind, ServerError},
 };

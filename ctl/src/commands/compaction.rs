@@ -2,11 +2,12 @@
 
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{Invocation, defrag::rewrite_deadline, rpc};
+use super::defrag::rewrite_deadline;
 use crate::{
     cli::{Compaction, Globals, int64_in},
-    client::Repeat,
+    client::{Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Progress, emit},
 };
 

@@ -4,11 +4,12 @@ use std::time::{Duration, Instant};
 
 use conclave_wire::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
 
-use super::{Invocation, endpoint, rpc};
+use super::endpoint;
 use crate::{
     cli::{Defrag, Globals},
-    client::{Client, Deadline, Repeat},
+    client::{Client, Deadline, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Progress, duration, emit},
 };
 

@@ -4,15 +4,13 @@ use std::{io::IsTerminal, os::unix::ffi::OsStrExt, time::Duration};
 
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{
-    Invocation, Span, ZERO_BYTE,
-    revert::{Commands, Scope},
-    rpc,
-};
+use super::revert::{Commands, Scope};
 use crate::{
+    arguments::{Span, ZERO_BYTE},
     cli::{Del, Globals},
-    client::Repeat,
+    client::{Repeat, rpc},
     failure::Failure,
+    invocation::Invocation,
     print::{Printable, quote},
 };
 

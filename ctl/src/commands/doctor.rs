@@ -4,15 +4,15 @@ use conclave_wire::grpc::health::v1::{HealthCheckRequest, health_client::HealthC
 use futures::future::join_all;
 use serde::Serialize;
 
-use super::{
-    Invocation,
-    diagnose::{ClusterReport, EndpointProbe, Finding, Severity, collect, findings, inspect_deeply, metrics_endpoints},
+use super::diagnose::{
+    ClusterReport, EndpointProbe, Finding, Severity, collect, findings, inspect_deeply, metrics_endpoints,
 };
 use crate::{
     cli::{Doctor, Globals},
     client::{Client, Config, Endpoint},
     contexts,
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, emit, escaped},
 };
 

@@ -4,11 +4,11 @@ use conclave_wire::etcdserverpb::{
     self as pb, downgrade_request::DowngradeAction, maintenance_client::MaintenanceClient,
 };
 
-use super::{Invocation, rpc};
 use crate::{
     cli::{Downgrade, Globals},
-    client::Repeat,
+    client::{Repeat, rpc},
     failure::Failure,
+    invocation::Invocation,
     print::Printable,
 };
 

@@ -19,11 +19,12 @@ use conclave_wire::{
 use tempfile::NamedTempFile;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{Invocation, bytes, rpc};
 use crate::{
+    arguments::bytes,
     cli::{Edit, Globals},
-    client::{Client, Repeat},
+    client::{Client, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Printable, display, emit},
 };
 

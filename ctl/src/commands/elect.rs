@@ -9,14 +9,17 @@ use conclave_wire::{
 };
 
 use super::{
-    Invocation, bytes, locks, rpc,
-    session::{Holder, Stop, warn_if_foreign},
+    locks,
+    session::{Holder, warn_if_foreign},
 };
 use crate::{
+    arguments::bytes,
     cli::{Elect, Globals},
-    client::{Client, Deadline, Fault, Repeat, balancer},
+    client::{Client, Deadline, Fault, Repeat, balancer, rpc},
     failure::Failure,
+    invocation::Invocation,
     print::{Printable, warn},
+    supervisor::Stop,
 };
 
 /// Seconds that a leader's lease lives at most after its last renewal, as in etcdctl.

@@ -8,11 +8,12 @@ use conclave_wire::etcdserverpb::{
     self as pb, alarm_request::AlarmAction, kv_client::KvClient, maintenance_client::MaintenanceClient,
 };
 
-use super::{Invocation, member, rpc};
+use super::member;
 use crate::{
     cli::{EndpointArgs, EndpointCommand, Globals},
-    client::{Client, Deadline, Endpoint, Fault, Repeat},
+    client::{Client, Deadline, Endpoint, Fault, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Health, Printable, duration},
     server_error::{Kind, ServerError},
 };

@@ -8,11 +8,12 @@ use conclave_wire::etcdserverpb::{
     range_request::{SortOrder, SortTarget},
 };
 
-use super::{Invocation, Span, rpc, serializable};
 use crate::{
+    arguments::{Span, serializable},
     cli::{Get, Globals},
-    client::{Client, Deadline, Fault, Repeat},
+    client::{Client, Deadline, Fault, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, Printable},
 };
 

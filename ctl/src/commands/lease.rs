@@ -9,11 +9,11 @@ use conclave_wire::etcdserverpb::{self as pb, lease_client::LeaseClient};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Invocation, rpc, stub};
 use crate::{
     cli::{Globals, Lease, int64_in},
-    client::{Client, Deadline, Fault, Repeat},
+    client::{Client, Deadline, Fault, Repeat, rpc, stub},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, Printable, emit},
 };
 

@@ -15,20 +15,22 @@ use conclave_wire::etcdserverpb::RangeResponse;
 use tokio::time::timeout;
 
 use super::{
-    Invocation, bytes,
     death_proof::DeathProof,
     locks, nested, preflight, program,
     program_check::ProgramCheck,
     readiness::Readiness,
-    session::{Holder, Holding, Stop},
+    session::{Holder, Holding},
     standby::outlast_outage,
     systemd_watchdog,
 };
 use crate::{
+    arguments::bytes,
     cli::{Globals, Lock, Probing, ServiceInstance},
     client::Deadline,
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Printable, notice, quote},
+    supervisor::Stop,
 };
 
 const EXPIRED: &str = "session expired";

@@ -18,11 +18,13 @@ use conclave_wire::{
 };
 use serde_json::{Value, json};
 
-use super::{Invocation, bytes, rpc, session::is_foreign};
+use super::session::is_foreign;
 use crate::{
+    arguments::bytes,
     cli::{Globals, Locks},
-    client::{Client, Repeat},
+    client::{Client, Repeat, rpc},
     failure::Failure,
+    invocation::Invocation,
     print::{Format, draw, duration, emit, escaped_json, quote, warn},
     server_error::{Kind, ServerError},
 };

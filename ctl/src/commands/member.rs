@@ -5,11 +5,12 @@ use conclave_wire::{
     etcdserverpb::{self as pb, cluster_client::ClusterClient},
 };
 
-use super::{Invocation, rpc, serializable};
 use crate::{
+    arguments::serializable,
     cli::{Globals, Member, uint64_in},
-    client::{Client, Deadline, Fault, Repeat},
+    client::{Client, Deadline, Fault, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, Printable, emit, quote},
 };
 

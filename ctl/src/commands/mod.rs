@@ -1,6 +1,6 @@
 //! Implements the commands, one per file.
 //!
-//! [`run`] dispatches to a command, which builds its request, creates an [`Invocation`] (validating the global flags),
+//! [`run`] dispatches to a command, which builds its request, creates an `Invocation` (validating the global flags),
 //! sends and prints. As in etcdctl, invalid arguments and output formats are reported before any request is sent.
 //!
 //! *Invariants*
@@ -83,23 +83,14 @@ mod debug;
 mod man;
 mod mirror;
 
-use std::{ffi::OsString, os::unix::ffi::OsStringExt};
-
-use bytes::Bytes;
-use conclave_state::state;
-
 use crate::{
     cli::{Cli, Command, Globals, tree},
-    client::{Client, Config},
-    contexts,
     failure::{Failure, code},
-    print::{Format, Printable, Printer, emit},
+    print::emit,
 };
 
 /// The supported etcd API version.
 const API_VERSION: &str = "3.7";
-/// The smallest key. As a range's end, it means no upper bound.
-const ZERO_BYTE: &[u8] = b"\0";
 
 pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
     if matches!(cli.command, Command::Lock(_) | Command::Service(_) | Command::Recipe(_) | Command::Follow(_)) {
@@ -189,133 +180,4 @@ async fn discover(globals: &mut Globals) -> Result<(), Failure> {
         }
     }
     Ok(())
-}
-
-/// The connection settings and printer of a command.
-struct Invocation {
-    config: Config,
-    printer: Printer,
-}
-
-impl Invocation {
-    /// # Errors
-    /// Fails if the global flags are invalid.
-    fn new(globals: &Globals) -> Result<Self, Failure> {
-        let globals = &contexts::applied(globals)?;
-        if globals.debug {
-            // Redact secrets.
-            let hidden = |secret: &str| if secret.is_empty() { String::new() } else { "(given)".to_owned() };
-            let displayed = Globals {
-                user: hidden(&globals.user),
-                password: hidden(&globals.password),
-                auth_jwt_token: hidden(&globals.auth_jwt_token),
-                ..globals.clone()
-            };
-            eprintln!("debug: {displayed:?}");
-        }
-        let config = Config::new(globals)?;
-        config.warn_about_credential_files(globals);
-        let printer = Printer::new(Format::parse(&globals.write_out)?, globals.hex);
-        Ok(Self { config, printer })
-    }
-
-    fn client(&self) -> Client {
-        Client::new(self.config.clone())
-    }
-
-    fn print(&self, response: &Printable) -> Result<(), Failure> {
-        self.printer.print(response)
-    }
-}
-
-/// Creates a gRPC stub with a higher response limit; the default is far below etcd's.
-macro_rules! stub {
-    ($service:ident, $channel:expr, $limit:expr) => {
-        $service::new($channel).max_decoding_message_size($limit)
-    };
-}
-use stub;
-
-/// Sends a request to any of the client's endpoints, within the command timeout or the given deadline.
-///
-/// `rpc!(client, Repeat::Yes, KvClient.range, request)` awaits the response, and gives a `Result<_, Fault>`.
-macro_rules! rpc {
-    ($client:ident, by $deadline:expr, $repeat:expr, $service:ident.$method:ident, $request:expr) => {{
-        let limit = $client.config.max_recv;
-        $client
-            .call($repeat, $deadline, $request, async |channel, request| {
-                $crate::commands::stub!($service, channel, limit).$method(request).await
-            })
-            .await
-    }};
-    ($client:expr, $repeat:expr, $service:ident.$method:ident, $request:expr) => {{
-        let client = &mut $client;
-        let deadline = client.deadline();
-        $crate::commands::rpc!(client, by deadline, $repeat, $service.$method, $request)
-    }};
-}
-use rpc;
-
-fn bytes(word: OsString) -> Bytes {
-    Bytes::from(word.into_vec())
-}
-
-/// How a key argument expands to a range.
-#[derive(Clone, Copy)]
-enum Span {
-    /// The key alone, or the range up to an explicit end.
-    Given,
-    Prefix,
-    FromKey,
-}
-
-impl Span {
-    /// Validates the two range flags, as etcdctl does.
-    fn of(prefix: bool, from_key: bool) -> Result<Self, Failure> {
-        match (prefix, from_key) {
-            (true, true) => {
-                Err(Failure::bad_args("`--prefix` and `--from-key` cannot be set at the same time, choose one"))
-            }
-            (true, false) => Ok(Self::Prefix),
-            (false, true) => Ok(Self::FromKey),
-            (false, false) => Ok(Self::Given),
-        }
-    }
-
-    /// # Errors
-    /// Fails if `end` is combined with `--prefix` or `--from-key`.
-    fn range(self, key: OsString, end: Option<OsString>) -> Result<(Bytes, Bytes), Failure> {
-        let key = bytes(key);
-        if end.is_some() && !matches!(self, Self::Given) {
-            return Err(Failure::bad_args(
-                "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
-            ));
-        }
-        Ok(match self {
-            Self::Given => (key, end.map(bytes).unwrap_or_default()),
-            Self::FromKey if !key.is_empty() => (key, ZERO_BYTE.into()),
-            Self::Prefix | Self::FromKey => Self::prefix_range(key),
-        })
-    }
-
-    fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
-        if prefix.is_empty() {
-            (ZERO_BYTE.into(), ZERO_BYTE.into())
-        } else {
-            (prefix.clone(), state::prefix_end(&prefix))
-        }
-    }
-}
-
-/// Parses `--consistency`, returning true for serializable reads.
-fn serializable(consistency: &str) -> Result<bool, Failure> {
-    match consistency {
-        "l" => Ok(false),
-        "s" => Ok(true),
-        other => Err(Failure::new(
-            code::BAD_FEATURE,
-            format!("unknown consistency flag {}", crate::print::quote(other.as_bytes())),
-        )
-        .hint("--consistency is l (linearizable) or s (serializable).")),
-    }
 }

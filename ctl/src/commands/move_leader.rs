@@ -2,11 +2,12 @@
 
 use conclave_wire::etcdserverpb::{self as pb, maintenance_client::MaintenanceClient};
 
-use super::{Invocation, endpoint, rpc};
+use super::endpoint;
 use crate::{
     cli::{Globals, MoveLeader, uint64_in},
-    client::Repeat,
+    client::{Repeat, rpc},
     failure::Failure,
+    invocation::Invocation,
     print::Printable,
 };
 

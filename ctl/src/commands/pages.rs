@@ -13,10 +13,9 @@ use conclave_wire::{
 use tokio::task::{JoinSet, coop};
 use tonic::Code;
 
-use super::rpc;
 use crate::{
     cli::Globals,
-    client::{Client, Fault, Repeat},
+    client::{Client, Fault, Repeat, rpc},
     failure::{Failure, code},
     server_error::{Kind, ServerError},
 };

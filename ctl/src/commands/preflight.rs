@@ -2,10 +2,11 @@
 
 use std::{env, ffi::OsString};
 
-use super::{Invocation, discover, lock, nested, program, service};
+use super::{discover, lock, nested, program, service};
 use crate::{
     cli::{self, Cli, Command, Read, Service},
     failure::Failure,
+    invocation::Invocation,
 };
 
 /// Checks that the program exists. For `conclavectl`, also checks its arguments, its registration and its own program.

@@ -5,12 +5,13 @@ use std::io;
 use bytes::Bytes;
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{Invocation, bytes, rpc};
 use crate::{
+    arguments::bytes,
     cli::{Globals, Put, int64_in},
-    client::{Repeat, max_input_bytes},
+    client::{Repeat, max_input_bytes, rpc},
     failure::Failure,
     input,
+    invocation::Invocation,
     print::Printable,
 };
 

@@ -3,11 +3,12 @@
 use conclave_wire::conclave::admin::v1::{self as admin, admin_client::AdminClient};
 use serde_json::json;
 
-use super::{Invocation, bytes, rpc};
 use crate::{
+    arguments::bytes,
     cli::{Globals, Quota, QuotaLimits},
-    client::{Client, Repeat},
+    client::{Client, Repeat, rpc},
     failure::Failure,
+    invocation::Invocation,
     print::{Format, draw, emit, humanize, quote},
 };
 

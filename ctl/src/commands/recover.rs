@@ -15,11 +15,12 @@ use conclave_offline::restore::{RecoverFailed, Recovered, Recovery};
 use conclave_state::{bump::Bump, members::Member};
 use conclave_storage::types::{ClusterId, MemberId};
 
-use super::{Invocation, endpoint, restore};
+use super::{endpoint, restore};
 use crate::{
     cli::{Globals, Recover},
     client::{Client, Endpoint},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Progress, emit},
 };
 

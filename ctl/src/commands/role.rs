@@ -9,11 +9,13 @@ use conclave_wire::{
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
 
-use super::{Invocation, bytes, rpc, user::single_argument};
+use super::user::single_argument;
 use crate::{
+    arguments::bytes,
     cli::{Globals, Role, RoleSpan},
-    client::Repeat,
+    client::{Repeat, rpc},
     failure::Failure,
+    invocation::Invocation,
     print::{Printable, Users},
 };
 

@@ -10,13 +10,14 @@ use conclave_client::{Backoff, Error, Guard, KeyValue, SessionOptions, State, pl
 use conclave_wire::{etcdserverpb as pb, mvccpb};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Invocation, program::SIGTERM_TTL_DIVISOR, readiness::Readiness};
-pub(super) use crate::supervisor::Stop;
+use super::{program::SIGTERM_TTL_DIVISOR, readiness::Readiness};
 use crate::{
     client::{Config, Deadline},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{display, library_log, notice, warn},
     server_error::ServerError,
+    supervisor::Stop,
 };
 
 /// The default of etcd's client.

@@ -18,11 +18,13 @@ use ring::digest::{Context, SHA256};
 use rustix::fs::{Advice, fadvise};
 use tonic::Code;
 
-use super::{Invocation, restore, rpc, serializable};
+use super::restore;
 use crate::{
+    arguments::serializable,
     cli::{Globals, Snapshot},
-    client::{Client, Deadline, Fault, Repeat},
+    client::{Client, Deadline, Fault, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, Progress, draw, emit, humanize},
 };
 

@@ -5,8 +5,7 @@
 
 use conclave_client::Backoff;
 
-use super::session::Stop;
-use crate::{cli::Lock, client::Deadline, failure::Failure, print::warn};
+use crate::{cli::Lock, client::Deadline, failure::Failure, print::warn, supervisor::Stop};
 
 /// Runs a step of the start of `lock`. With `--ready-url`, repeats it while the cluster is unavailable, until `deadline`
 /// or a signal. Each failure is logged, because a wrong address or certificate looks like an outage.

@@ -1,12 +1,10 @@
 //! `status`: summarizes the cluster on one screen, with its problems and their remedies.
 
-use super::{
-    Invocation,
-    diagnose::{ClusterReport, Finding, MemberReport, Severity, collect, findings, name},
-};
+use super::diagnose::{ClusterReport, Finding, MemberReport, Severity, collect, findings, name};
 use crate::{
     cli::Globals,
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, draw, emit, escaped, humanize},
 };
 

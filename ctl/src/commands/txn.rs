@@ -13,12 +13,13 @@ use conclave_wire::etcdserverpb::{
     request_op::Request,
 };
 
-use super::{Invocation, del, get, put, rpc, words};
+use super::{del, get, put, words};
 use crate::{
     cli::{Globals, Txn, TxnLine, TxnRequest, int64_in, read_line},
-    client::{Repeat, max_input_bytes},
+    client::{Repeat, max_input_bytes, rpc},
     failure::{Failure, code},
     input::{self, content, refuse_utf16, request_too_large},
+    invocation::Invocation,
     print::{Printable, emit, quote},
 };
 

@@ -2,10 +2,10 @@
 
 use conclave_wire::conclave::admin::v1::{self as admin, admin_client::AdminClient};
 
-use super::{cluster, rpc};
+use super::cluster;
 use crate::{
     cli::{Globals, Upgrade},
-    client::{Client, Repeat},
+    client::{Client, Repeat, rpc},
     failure::Failure,
     print::emit,
 };

@@ -9,11 +9,11 @@ use conclave_wire::{
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
 
-use super::{Invocation, rpc};
 use crate::{
     cli::{Globals, User},
-    client::{Client, Fault, Repeat, prompt_password},
+    client::{Client, Fault, Repeat, prompt_password, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Printable, Users, emit},
     server_error::ServerError,
 };

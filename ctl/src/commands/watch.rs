@@ -10,13 +10,14 @@ use std::{
 use tokio::sync::mpsc;
 
 use super::{
-    Invocation, Span,
     watcher::{self, WatchCommand, WatchOptions},
     words,
 };
 use crate::{
+    arguments::Span,
     cli::{Globals, Watch, WatchLine, read_line},
     failure::{Failure, code},
+    invocation::Invocation,
     print::quote,
     supervisor::keep_reaping_orphans,
 };

@@ -28,10 +28,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming, metadata::AsciiMetadataValue};
 
-use super::{Invocation, stub};
 use crate::{
-    client::{Client, Deadline, Fault, balancer},
+    client::{Client, Deadline, Fault, balancer, stub},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Printable, Watched, emit, quote, warn},
 };
 

@@ -14,10 +14,12 @@ use tonic::{Code, Streaming};
 
 use super::list;
 use crate::{
+    arguments::serializable,
     cli,
-    client::{Client, Deadline, Endpoint, Fault, Repeat},
-    commands::{Invocation, endpoint, serializable, snapshot::await_current, stub},
+    client::{Client, Deadline, Endpoint, Fault, Repeat, stub},
+    commands::{endpoint, snapshot::await_current},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Progress, humanize},
     server_error::{Kind, ServerError},
 };

@@ -26,10 +26,10 @@ use self::{
     prune::prune,
     verify::verify,
 };
-use super::Invocation;
 use crate::{
     cli::{self, Backup, Globals},
     failure::Failure,
+    invocation::Invocation,
     print::{Format, emit, quote},
 };
 

@@ -4,10 +4,7 @@
 
 use conclave_backup::{Increment, Inventory, Manifest};
 
-use crate::{
-    cli::Schedule,
-    commands::{Invocation, endpoint},
-};
+use crate::{cli::Schedule, commands::endpoint, invocation::Invocation};
 
 /// Returns the stored backup that this run continues from, and the last increment of its chain.
 ///

@@ -25,9 +25,10 @@ use super::{
     ship::Shipper,
 };
 use crate::{
+    arguments::serializable,
     cli::{Schedule, SnapshotArgs},
-    commands::{Invocation, serializable},
     failure::{Failure, code},
+    invocation::Invocation,
     print::notices::{announce, notice, write_in_background},
 };
 

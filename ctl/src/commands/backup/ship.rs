@@ -9,9 +9,10 @@ use conclave_backup::{Increment, Location};
 use conclave_wire::conclave::admin::v1::{LogRequest, LogResponse, admin_client::AdminClient};
 
 use crate::{
-    client::{Client, Fault, Repeat},
-    commands::{Invocation, endpoint, rpc},
+    client::{Client, Fault, Repeat, rpc},
+    commands::endpoint,
     failure::{Failure, code},
+    invocation::Invocation,
 };
 
 /// Copies the cluster's log to a backup location, one increment at a time.

@@ -7,16 +7,14 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::Serialize;
 
 use self::workload::{BenchClient, Fill, Kind, Shared};
-use super::{
-    Invocation,
-    load::{self, Load, Pacer, Times},
-    serializable,
-    session::Stop,
-};
+use super::load::{self, Load, Pacer, Times};
 use crate::{
+    arguments::serializable,
     cli::{Bench, Globals},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, draw, emit},
+    supervisor::Stop,
 };
 
 /// Enough to saturate any cluster, while bounding this program's memory.

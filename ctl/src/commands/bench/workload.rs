@@ -22,14 +22,13 @@ use conclave_wire::{
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 
-use super::super::{
-    diagnose::{ChangeStream, Tally},
-    load::Worker,
-    rpc,
-};
 use crate::{
     cli::Bench,
-    client::{Client, Fault, Repeat},
+    client::{Client, Fault, Repeat, rpc},
+    commands::{
+        diagnose::{ChangeStream, Tally},
+        load::Worker,
+    },
     failure::Failure,
 };
 

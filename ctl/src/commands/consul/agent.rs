@@ -5,7 +5,7 @@ use std::{net::SocketAddr, rc::Rc};
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use super::{Invocation, register::print_definitions};
+use super::register::print_definitions;
 use crate::{
     cli::{Globals, consul::ConsulAgent},
     consul::{
@@ -13,6 +13,7 @@ use crate::{
         machine::{Link, Machine, Mode, Options, default_data_dir, host_name},
     },
     failure::{Failure, code},
+    invocation::Invocation,
     print::{emit, escaped, escaped_json, notices::announce, warn},
 };
 

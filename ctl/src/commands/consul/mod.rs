@@ -5,10 +5,10 @@ mod import;
 mod register;
 mod token;
 
-use super::Invocation;
 use crate::{
     cli::{Globals, consul::Consul},
     failure::Failure,
+    invocation::Invocation,
     print::Format,
 };
 

@@ -5,7 +5,6 @@
 
 use serde_json::json;
 
-use super::Invocation;
 use crate::{
     cli::consul::ConsulRegister,
     consul::{
@@ -13,6 +12,7 @@ use crate::{
         machine::{Link, Machine, Mode, Options, default_data_dir, host_name},
     },
     failure::{Failure, code},
+    invocation::Invocation,
     print::{emit, escaped_json, warn},
 };
 

@@ -19,13 +19,11 @@ use serde_json::{Value, json};
 
 use crate::{
     cli::consul::{ConsulToken, TokenUser},
-    client::{Client, Repeat, prompt_password},
-    commands::{
-        Invocation, rpc,
-        user::{create_and_grant_role, ignoring, roles_of},
-    },
+    client::{Client, Repeat, prompt_password, rpc},
+    commands::user::{create_and_grant_role, ignoring, roles_of},
     consul::{Api, Rules, encoded, text},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, draw, emit, quote},
 };
 

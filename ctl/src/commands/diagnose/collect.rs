@@ -17,9 +17,10 @@ use futures::future::join_all;
 
 use super::{ClusterReport, DeepInspection, MemberReport, ProbeError, Reach, hidden};
 use crate::{
-    client::{Client, Config, Endpoint, Repeat},
-    commands::{Invocation, endpoint, member, rpc, upgrade},
+    client::{Client, Config, Endpoint, Repeat, rpc},
+    commands::{endpoint, member, upgrade},
     failure::Failure,
+    invocation::Invocation,
 };
 
 /// In a later response, an entry could be due that was not even committed when the other members responded.

@@ -15,8 +15,9 @@ use super::{
 };
 use crate::{
     cli::Globals,
-    client::{Client, Endpoint, Fault, Repeat},
-    commands::{Invocation, endpoint, rpc},
+    client::{Client, Endpoint, Fault, Repeat, rpc},
+    commands::endpoint,
+    invocation::Invocation,
     server_error::{Kind, ServerError},
 };
 

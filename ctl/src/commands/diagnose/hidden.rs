@@ -3,10 +3,7 @@
 use conclave_wire::conclave::admin::v1::{OverviewRequest, OverviewResponse, inspect_client::InspectClient};
 
 use super::{ClusterReport, Reach};
-use crate::{
-    client::{Client, Repeat},
-    commands::rpc,
-};
+use crate::client::{Client, Repeat, rpc};
 
 /// Completes the reports of the members that did not respond with what the member behind `witness` sees.
 pub(super) async fn look_through(mut witness: Client, report: &mut ClusterReport) {

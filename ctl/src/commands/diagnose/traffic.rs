@@ -9,10 +9,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::Tally;
-use crate::{
-    client::{Client, Deadline, Fault},
-    commands::stub,
-};
+use crate::client::{Client, Deadline, Fault, stub};
 
 /// The `key` and `range_end` that select every key.
 pub(in crate::commands) const ALL_KEYS: (Bytes, Bytes) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));

@@ -8,8 +8,8 @@ use similar::TextDiff;
 
 use super::Change;
 use crate::{
-    commands::Invocation,
     failure::Failure,
+    invocation::Invocation,
     print::{Format, Paint, Palette, WRITE_BYTES, display, emit, humanize},
 };
 

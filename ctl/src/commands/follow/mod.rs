@@ -31,11 +31,12 @@ use std::future::pending;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Invocation, bytes};
 use crate::{
+    arguments::bytes,
     cli::{Follow, Globals},
     client::Config,
     failure::Failure,
+    invocation::Invocation,
     print::{notices, quote, shell_word},
     supervisor::{Stop, keep_reaping_orphans},
 };

@@ -20,11 +20,13 @@ use conclave_wire::{
 use serde_json::json;
 
 pub(super) use self::replay::replay;
-use super::{Invocation, Span, bytes, pages::allow_long_reads, rpc};
+use super::pages::allow_long_reads;
 use crate::{
+    arguments::{Span, bytes},
     cli::{Globals, History},
-    client::{Client, Fault, Repeat},
+    client::{Client, Fault, Repeat, rpc},
     failure::Failure,
+    invocation::Invocation,
     print::{Format, Paint, Palette, display, emit, humanize},
     server_error::{Kind, ServerError},
 };

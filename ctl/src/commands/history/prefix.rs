@@ -12,8 +12,8 @@ use serde_json::json;
 
 use super::{End, Style, replay};
 use crate::{
+    arguments::Span,
     client::Client,
-    commands::Span,
     failure::Failure,
     print::{Paint, display, emit},
 };

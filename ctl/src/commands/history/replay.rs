@@ -11,10 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::{
-    client::{Client, Deadline, Fault},
-    commands::stub,
-};
+use crate::client::{Client, Deadline, Fault, stub};
 
 /// Interval between watch progress requests.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);

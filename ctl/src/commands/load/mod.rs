@@ -24,11 +24,12 @@ use bytes::Bytes;
 use conclave_state::state;
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
-use super::{Invocation, rpc, session::Stop};
 use crate::{
-    client::{Client, Deadline, Fault, Repeat},
+    client::{Client, Deadline, Fault, Repeat, rpc},
     failure::Failure,
+    invocation::Invocation,
     print::Progress,
+    supervisor::Stop,
 };
 
 pub(super) use pacer::Pacer;

@@ -37,12 +37,14 @@ pub(super) use self::{
     destination::within_rate_quota,
     survey::{Recipe, parent_of, split_number},
 };
-use super::{Invocation, bytes, rpc, session::Stop};
 use crate::{
+    arguments::bytes,
     cli::{self, Globals},
-    client::{Client, Config, Fault, Repeat},
+    client::{Client, Config, Fault, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{emit, quote, warn},
+    supervisor::Stop,
 };
 use copy::{Mirror, Selection, common_keys, has_keys};
 use destination::{Checkpoint, Destination};

@@ -24,10 +24,11 @@ use crate::{
     client::Config,
     commands::{
         program::{check_executable, check_status, supervise},
-        session::{Holder, Holding, Stop},
+        session::{Holder, Holding},
     },
     failure::Failure,
     print::{emit, warn},
+    supervisor::Stop,
 };
 
 pub(super) async fn run(

@@ -26,8 +26,8 @@ use conclave_client::{
 };
 use serde_json::{Value, json};
 
-use super::{Invocation, bytes};
 use crate::{
+    arguments::bytes,
     cli::{
         Globals,
         recipes::{Queue, Recipe, Topic},
@@ -35,6 +35,7 @@ use crate::{
     client::Fault,
     failure::Failure,
     input::{BOM, content},
+    invocation::Invocation,
     print::{Format, emit, escaped_json},
 };
 

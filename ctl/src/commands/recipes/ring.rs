@@ -11,8 +11,9 @@ use conclave_client::{
     placement::{Move, Ring, slot_of},
 };
 
-use super::{RecipeContext, bytes, show};
+use super::{RecipeContext, show};
 use crate::{
+    arguments::bytes,
     cli::recipes::Ring as Command,
     failure::Failure,
     print::{escaped, notice},

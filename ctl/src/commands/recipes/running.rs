@@ -24,15 +24,15 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use super::RecipeContext;
 use crate::{
     cli::recipes::Program,
-    client::Config,
-    client::Deadline,
+    client::{Config, Deadline},
     commands::{
         program::{check_executable, check_status, supervise},
-        session::{Holder, Holding, Stop},
+        session::{Holder, Holding},
     },
     failure::Failure,
     print::{notice, warn},
     server_error::ServerError,
+    supervisor::Stop,
 };
 
 /// A claim is extended this many times per visibility timeout, so that it survives a failed extension.

@@ -8,8 +8,8 @@ use conclave_client::{
     topic::{Record, Topic, TopicOptions},
 };
 
-use super::{RecipeContext, bytes, consume, duration_argument, each_batch, show};
-use crate::{cli::recipes::Topic as Command, failure::Failure, print::shell_word};
+use super::{RecipeContext, consume, duration_argument, each_batch, show};
+use crate::{arguments::bytes, cli::recipes::Topic as Command, failure::Failure, print::shell_word};
 
 pub(super) async fn run(context: &RecipeContext, command: Command) -> Result<(), Failure> {
     let open = async |name: String| Topic::open(&context.client, &name).await;

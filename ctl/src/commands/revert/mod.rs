@@ -47,13 +47,16 @@ use self::{
     state::State,
     writer::Writer,
 };
-use super::{Invocation, Span, bytes, history::replay, pages::allow_long_reads, rpc, session::Stop};
+use super::{history::replay, pages::allow_long_reads};
 use crate::{
+    arguments::{Span, bytes},
     cli::{Globals, Revert},
-    client::{Client, Fault, Repeat},
+    client::{Client, Fault, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Progress, quote, warn},
     server_error::{Kind, ServerError},
+    supervisor::Stop,
 };
 
 /// Follows each hint that replaces the user's revision, because `--yes` would then destroy more than they asked for.

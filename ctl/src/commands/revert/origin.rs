@@ -23,11 +23,10 @@ use tonic_prost::ProstCodec;
 
 use super::{Job, Scope, state::State};
 use crate::{
-    client::{Fault, Repeat},
+    client::{Fault, Repeat, rpc},
     commands::{
         backup::{Provenance, lineage_in},
         diff::{Change, Keys, Sides},
-        rpc,
     },
     failure::{Failure, code},
     print::quote,

@@ -20,11 +20,8 @@ use super::{
     state::{Listing, State},
 };
 use crate::{
-    client::{Client, Fault, Repeat},
-    commands::{
-        diff::{Change, Keys, Sides},
-        rpc,
-    },
+    client::{Client, Fault, Repeat, rpc},
+    commands::diff::{Change, Keys, Sides},
     failure::Failure,
     print::quote,
     server_error::{Kind, ServerError},

@@ -14,8 +14,9 @@ use super::{
 };
 use crate::{
     cli::Revert,
-    commands::{Invocation, diff::Style},
+    commands::diff::Style,
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Progress, display, emit},
 };
 

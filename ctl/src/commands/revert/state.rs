@@ -22,11 +22,11 @@ use conclave_wire::mvccpb::KeyValue;
 
 use super::{Commands, Job, PREVIEW_FIRST, Scope, backups, origin, spool};
 use crate::{
+    arguments::bytes,
     cli::{RestoreTarget, Revert},
     client::{Client, Fault},
     commands::{
         backup::Scratch,
-        bytes,
         diff::Keys,
         mirror::within_rate_quota,
         pages::{MAX_PAGE_KEYS, PAGE_BYTES, Pages},

@@ -18,12 +18,14 @@ use conclave_client::{Client, DiscoveredInstance, Discovery, Error, Record};
 use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
 
-use super::{Invocation, program_check::ProgramCheck, readiness::InstanceReadiness, session::Stop};
+use super::{program_check::ProgramCheck, readiness::InstanceReadiness};
 use crate::{
     cli::{Globals, Service, ServiceInstance},
     client::{Config, Fault},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, emit, escaped, escaped_json, library_log, warn},
+    supervisor::Stop,
 };
 
 const DEFAULT_WITHDRAW_AFTER: Duration = Duration::from_secs(10);

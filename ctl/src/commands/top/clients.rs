@@ -4,11 +4,8 @@ use conclave_wire::conclave::admin::v1::{ActivityRequest, ActivityResponse, insp
 use serde::Serialize;
 
 use crate::{
-    client::Repeat,
-    commands::{
-        diagnose::{ClusterPoller, ClusterReport, name},
-        rpc,
-    },
+    client::{Repeat, rpc},
+    commands::diagnose::{ClusterPoller, ClusterReport, name},
     print::{draw, humanize},
 };
 

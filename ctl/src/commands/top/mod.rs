@@ -22,17 +22,14 @@ use self::{
     terminal::{Key, Terminal},
     view::{Sample, View},
 };
-use super::{
-    Invocation,
-    diagnose::{ALL_KEYS, ChangeStream, ClusterPoller, MetricsScraper, Tally, attach_pages, metrics_endpoints},
-    rpc,
-    session::Stop,
-};
+use super::diagnose::{ALL_KEYS, ChangeStream, ClusterPoller, MetricsScraper, Tally, attach_pages, metrics_endpoints};
 use crate::{
     cli::{Globals, Top},
-    client::{Client, Config, Endpoint, Repeat},
+    client::{Client, Config, Endpoint, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, emit},
+    supervisor::Stop,
 };
 
 /// Maximum time that a hung member can delay a request.

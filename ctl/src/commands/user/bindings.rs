@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 
 use super::{create_and_grant_role, ignoring, roles_of};
 use crate::{
-    client::{Client, Repeat},
-    commands::{Invocation, rpc},
+    client::{Client, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, draw, emit},
 };
 

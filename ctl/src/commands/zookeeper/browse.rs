@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use super::json_line;
 use crate::{
-    client::{Client, Repeat},
-    commands::{Invocation, rpc},
+    client::{Client, Repeat, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, display, emit, escaped},
 };
 

@@ -18,9 +18,10 @@ use serde_json::json;
 
 use super::json_line;
 use crate::{
-    client::{Deadline, Repeat, status_text},
-    commands::{Invocation, rpc, snapshot::AtomicFile},
+    client::{Deadline, Repeat, rpc, status_text},
+    commands::snapshot::AtomicFile,
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, Progress, emit, warn},
     zookeeper::{files::VERSION_DIR, snapshot},
 };

@@ -25,9 +25,9 @@ use serde_json::json;
 use super::json_line;
 use crate::{
     cli::zookeeper::ZookeeperImport,
-    client::{Client, Repeat, prompt_password},
-    commands::{Invocation, rpc},
+    client::{Client, Repeat, prompt_password, rpc},
     failure::{Failure, code},
+    invocation::Invocation,
     print::{Format, Progress, emit, humanize, warn},
     server_error::ServerError,
     zookeeper::{SourceTree, differences, files, live},

@@ -7,10 +7,10 @@ mod import;
 
 use serde_json::Value;
 
-use super::Invocation;
 use crate::{
     cli::{Globals, zookeeper::Zookeeper},
     failure::Failure,
+    invocation::Invocation,
     print::{Format, escaped_json},
 };
 

@@ -19,11 +19,11 @@ use std::{
 use report::{Item, Outcome, Report};
 use serde_json::Value;
 
-use super::Invocation;
 use crate::{
     cli::consul::ConsulImport,
     consul::{Api, ApiError, text},
     failure::{Failure, code},
+    invocation::Invocation,
 };
 
 /// Listing a large Consul takes longer than the default of `--command-timeout`.
