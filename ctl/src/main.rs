@@ -20,11 +20,16 @@ mod commands;
 mod consul;
 mod contexts;
 mod failure;
+mod holding;
 mod input;
 mod invocation;
+mod load;
+mod older_etcd;
+mod pages;
 mod print;
 mod server_error;
 mod supervisor;
+mod words;
 mod zookeeper;
 
 use std::{ffi::OsString, process::ExitCode, time::Duration};

@@ -13,13 +13,13 @@ use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient, maintenance_c
 use super::{
     diagnose::{Page, metrics_endpoints},
     endpoint,
-    load::{self, Load, Pacer, Worker},
 };
 use crate::{
     cli::{Check, CheckRun, Globals},
     client::{Client, Deadline, Endpoint, Fault, METRICS, Repeat, rpc},
     failure::{Failure, code},
     invocation::Invocation,
+    load::{self, Load, Pacer, Worker},
     print::{emit, quote, shell_word},
     supervisor::Stop,
 };

@@ -8,10 +8,10 @@ use conclave_offline::{
 use conclave_state::members::Member;
 use futures::future::join_all;
 
-use super::older_etcd;
 use crate::{
     cli::{Conversion, EtcdDirs, Globals},
     failure::{Failure, code},
+    older_etcd,
     print::{Format, Progress, emit, humanize},
 };
 

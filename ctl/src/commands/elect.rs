@@ -8,15 +8,13 @@ use conclave_wire::{
     v3electionpb::{LeaderRequest, LeaderResponse, election_client::ElectionClient},
 };
 
-use super::{
-    locks,
-    session::{Holder, warn_if_foreign},
-};
+use super::locks;
 use crate::{
     arguments::bytes,
     cli::{Elect, Globals},
     client::{Client, Deadline, Fault, Repeat, balancer, rpc},
     failure::Failure,
+    holding::session::{Holder, warn_if_foreign},
     invocation::Invocation,
     print::{Printable, warn},
     supervisor::Stop,

@@ -18,12 +18,12 @@ use conclave_wire::{
 };
 use serde_json::{Value, json};
 
-use super::session::is_foreign;
 use crate::{
     arguments::bytes,
     cli::{Globals, Locks},
     client::{Client, Repeat, rpc},
     failure::Failure,
+    holding::session::is_foreign,
     invocation::Invocation,
     print::{Format, draw, duration, emit, escaped_json, quote, warn},
     server_error::{Kind, ServerError},

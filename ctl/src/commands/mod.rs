@@ -1,4 +1,4 @@
-//! Implements the commands, one per file.
+//! Implements the commands, one per module.
 //!
 //! [`run`] dispatches to a command, which builds its request, creates an `Invocation` (validating the global flags),
 //! sends and prints. As in etcdctl, invalid arguments and output formats are reported before any request is sent.
@@ -11,8 +11,6 @@
 //!
 //! Flags are in `cli`, retries in `client`, output formats in `print`, and backup storage in `backup`.
 
-mod words;
-
 mod del;
 mod follow;
 mod get;
@@ -20,12 +18,10 @@ mod put;
 mod quota;
 mod txn;
 mod watch;
-mod watcher;
 
 mod diff;
 mod edit;
 mod history;
-mod pages;
 mod revert;
 mod tree;
 
@@ -34,22 +30,12 @@ mod lease;
 
 mod auth;
 mod consul;
-mod death_proof;
 mod elect;
 mod lock;
 mod locks;
-mod nested;
-mod preflight;
-mod program;
-mod program_check;
-mod readiness;
 mod recipes;
 mod role;
-mod run_marker;
 mod service;
-mod session;
-mod standby;
-mod systemd_watchdog;
 mod user;
 mod zookeeper;
 
@@ -65,10 +51,8 @@ mod doctor;
 mod downgrade;
 mod endpoint;
 mod import_export;
-mod load;
 mod member;
 mod move_leader;
-mod older_etcd;
 mod recover;
 mod restore;
 mod snapshot;
@@ -86,6 +70,7 @@ mod mirror;
 use crate::{
     cli::{Cli, Command, Globals, tree},
     failure::{Failure, code},
+    holding::systemd_watchdog,
     print::emit,
 };
 

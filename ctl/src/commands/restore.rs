@@ -14,10 +14,10 @@ use conclave_node::{
 use conclave_offline::restore::{Restore, RestoreFailed, Restored, Source, Stage, amount_to_clock};
 use conclave_state::bump::Bump;
 
-use super::older_etcd;
 use crate::{
     cli::{self, Globals, NewMember},
     failure::{Failure, code},
+    older_etcd,
     print::{Format, Progress, emit, humanize, quote, warn},
 };
 

@@ -7,12 +7,12 @@ use std::ffi::OsString;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::json;
 
-use super::pages::Pages;
 use crate::{
     arguments::{Span, bytes},
     cli::{Globals, Tree},
     failure::Failure,
     invocation::Invocation,
+    pages::Pages,
     print::{Format, Paint, Palette, Progress, display, emit, humanize},
 };
 

@@ -13,7 +13,7 @@ use conclave_wire::etcdserverpb::{
     request_op::Request,
 };
 
-use super::{del, get, put, words};
+use super::{del, get, put};
 use crate::{
     cli::{Globals, Txn, TxnLine, TxnRequest, int64_in, read_line},
     client::{Repeat, max_input_bytes, rpc},
@@ -21,6 +21,7 @@ use crate::{
     input::{self, content, refuse_utf16, request_too_large},
     invocation::Invocation,
     print::{Printable, emit, quote},
+    words,
 };
 
 /// A parsed line takes memory even if it is short, so it counts as at least this long.

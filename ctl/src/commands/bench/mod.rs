@@ -7,12 +7,12 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::Serialize;
 
 use self::workload::{BenchClient, Fill, Kind, Shared};
-use super::load::{self, Load, Pacer, Times};
 use crate::{
     arguments::serializable,
     cli::{Bench, Globals},
     failure::{Failure, code},
     invocation::Invocation,
+    load::{self, Load, Pacer, Times},
     print::{Format, draw, emit},
     supervisor::Stop,
 };

@@ -25,11 +25,9 @@ use conclave_wire::{
 use crate::{
     cli::Bench,
     client::{Client, Fault, Repeat, rpc},
-    commands::{
-        diagnose::{ChangeStream, Tally},
-        load::Worker,
-    },
+    commands::diagnose::{ChangeStream, Tally},
     failure::Failure,
+    load::Worker,
 };
 
 /// Seconds that a lease outlives a bench that was killed.

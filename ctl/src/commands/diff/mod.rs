@@ -15,12 +15,12 @@ pub(super) use self::{
     sides::{Change, Keys, Sides},
     style::Style,
 };
-use super::pages::{Lookups, MAX_PAGE_KEYS, PAGE_BYTES, Pages};
 use crate::{
     arguments::Span,
     cli::{Diff, Globals, int64_in},
     failure::Failure,
     invocation::Invocation,
+    pages::{Lookups, MAX_PAGE_KEYS, PAGE_BYTES, Pages},
     print::Progress,
 };
 

@@ -5,7 +5,7 @@ use std::mem;
 use bytes::Bytes;
 use conclave_wire::mvccpb::KeyValue;
 
-use crate::{commands::pages::Pages, failure::Failure};
+use crate::{failure::Failure, pages::Pages};
 
 /// A source of keys in ascending order, such as `Pages`, which reads them from the cluster.
 pub(in crate::commands) trait Keys {

@@ -7,8 +7,8 @@ use tokio::{task::spawn_blocking, time::Instant};
 
 use super::directory::Directory;
 use crate::{
-    commands::program::{cannot_run, check_executable, check_status},
     failure::{Failure, code},
+    holding::program::{cannot_run, check_executable, check_status},
     print::{duration, quote},
     supervisor,
 };

@@ -6,8 +6,8 @@ use tokio::sync::watch;
 
 use super::state::{Cause, State};
 use crate::{
-    commands::readiness::{self, tell_systemd},
     failure::{Failure, code},
+    holding::readiness::{self, tell_systemd},
     print::{notice, quote, warn},
 };
 

@@ -20,13 +20,13 @@ use conclave_wire::{
 use serde_json::json;
 
 pub(super) use self::replay::replay;
-use super::pages::allow_long_reads;
 use crate::{
     arguments::{Span, bytes},
     cli::{Globals, History},
     client::{Client, Fault, Repeat, rpc},
     failure::Failure,
     invocation::Invocation,
+    pages::allow_long_reads,
     print::{Format, Paint, Palette, display, emit, humanize},
     server_error::{Kind, ServerError},
 };

@@ -22,11 +22,11 @@ use super::{
 use crate::{
     cli::recipes::Program,
     client::Config,
-    commands::{
+    failure::Failure,
+    holding::{
         program::{check_executable, check_status, supervise},
         session::{Holder, Holding},
     },
-    failure::Failure,
     print::{emit, warn},
     supervisor::Stop,
 };

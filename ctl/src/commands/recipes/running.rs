@@ -25,11 +25,11 @@ use super::RecipeContext;
 use crate::{
     cli::recipes::Program,
     client::{Config, Deadline},
-    commands::{
+    failure::Failure,
+    holding::{
         program::{check_executable, check_status, supervise},
         session::{Holder, Holding},
     },
-    failure::Failure,
     print::{notice, warn},
     server_error::ServerError,
     supervisor::Stop,

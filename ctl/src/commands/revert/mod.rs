@@ -47,13 +47,14 @@ use self::{
     state::State,
     writer::Writer,
 };
-use super::{history::replay, pages::allow_long_reads};
+use super::history::replay;
 use crate::{
     arguments::{Span, bytes},
     cli::{Globals, Revert},
     client::{Client, Fault, Repeat, rpc},
     failure::{Failure, code},
     invocation::Invocation,
+    pages::allow_long_reads,
     print::{Progress, quote, warn},
     server_error::{Kind, ServerError},
     supervisor::Stop,

@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     client::Fault,
-    commands::pages::USUAL_OPERATIONS,
     failure::Failure,
+    pages::USUAL_OPERATIONS,
     server_error::{Kind, ServerError},
 };
 

@@ -25,13 +25,9 @@ use crate::{
     arguments::bytes,
     cli::{RestoreTarget, Revert},
     client::{Client, Fault},
-    commands::{
-        backup::Scratch,
-        diff::Keys,
-        mirror::within_rate_quota,
-        pages::{MAX_PAGE_KEYS, PAGE_BYTES, Pages},
-    },
+    commands::{backup::Scratch, diff::Keys, mirror::within_rate_quota},
     failure::{Failure, code},
+    pages::{MAX_PAGE_KEYS, PAGE_BYTES, Pages},
     server_error::ServerError,
 };
 

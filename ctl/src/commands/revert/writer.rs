@@ -26,8 +26,9 @@ use super::{
 };
 use crate::{
     client::Fault,
-    commands::{mirror::within_rate_quota, pages::USUAL_OPERATIONS},
+    commands::mirror::within_rate_quota,
     failure::{Failure, code},
+    pages::USUAL_OPERATIONS,
     print::{quote, warn},
     server_error::ServerError,
 };

@@ -20,8 +20,8 @@ use tokio::{
 
 use crate::{
     cli::ServiceInstance,
-    commands::{nested, program, program_check::ProgramCheck},
     failure::{Failure, code},
+    holding::{nested, program, program_check::ProgramCheck},
     print::{escaped, notice, quote, warn},
 };
 

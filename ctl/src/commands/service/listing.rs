@@ -12,8 +12,8 @@ use super::absence::Reporter;
 use crate::{
     cli::ServiceInstance,
     client::Config,
-    commands::death_proof,
     failure::Failure,
+    holding::death_proof,
     print::{escaped, library_log, notice, warn},
     server_error::ServerError,
 };

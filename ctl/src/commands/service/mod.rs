@@ -18,11 +18,11 @@ use conclave_client::{Client, DiscoveredInstance, Discovery, Error, Record};
 use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
 
-use super::{program_check::ProgramCheck, readiness::InstanceReadiness};
 use crate::{
     cli::{Globals, Service, ServiceInstance},
     client::{Config, Fault},
     failure::{Failure, code},
+    holding::{program_check::ProgramCheck, readiness::InstanceReadiness},
     invocation::Invocation,
     print::{Format, emit, escaped, escaped_json, library_log, warn},
     supervisor::Stop,

@@ -23,8 +23,8 @@ use tokio::{
 use super::listing::Listing;
 use crate::{
     cli::ServiceInstance,
-    commands::{nested, program, program_check::ProgramCheck, readiness::InstanceReadiness, systemd_watchdog},
     failure::Failure,
+    holding::{nested, program, program_check::ProgramCheck, readiness::InstanceReadiness, systemd_watchdog},
     print::{notice, notices, warn},
     supervisor::{Event, Running, Stop},
 };

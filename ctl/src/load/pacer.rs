@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-pub(in crate::commands) struct Pacer {
+pub(crate) struct Pacer {
     /// Requests per second, or `None` to send whenever a worker is free.
     rate: Option<f64>,
     duration: Option<Duration>,
@@ -14,12 +14,12 @@ pub(in crate::commands) struct Pacer {
 
 impl Pacer {
     /// Creates a schedule that ends after `duration` or `max_requests` requests, whichever comes first.
-    pub(in crate::commands) fn new(rate: Option<f64>, duration: Option<Duration>, max_requests: Option<u64>) -> Self {
+    pub(crate) fn new(rate: Option<f64>, duration: Option<Duration>, max_requests: Option<u64>) -> Self {
         Self { rate, duration, max_requests, started: Instant::now(), issued: 0, ended: false }
     }
 
     /// Creates a schedule that sends `count` requests as fast as possible.
-    pub(in crate::commands) fn for_count(count: u64) -> Self {
+    pub(crate) fn for_count(count: u64) -> Self {
         Self::new(None, None, Some(count))
     }
 

@@ -40,13 +40,13 @@ use crate::{
 
 /// The program gets SIGTERM a tenth of the TTL before its lock can expire, and SIGKILL a thirtieth before. Under a
 /// CPU limit, the process that sends the signal can wait some tenths of a second for its turn.
-pub(super) const SIGTERM_TTL_DIVISOR: u32 = 10;
+pub(crate) const SIGTERM_TTL_DIVISOR: u32 = 10;
 const SIGKILL_TTL_DIVISOR: u32 = 30;
 /// However short the TTL, a SIGTERM that is this late is no sign of a CPU limit.
 const ORDINARY_DELAY: Duration = Duration::from_millis(300);
 
 /// Fails if the program is missing or not executable, so that a worker finds out before it uses up a job or a run.
-pub(super) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {
+pub(crate) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {
     find_executable(argv).map(drop)
 }
 
@@ -74,7 +74,7 @@ fn find_executable(argv: &[OsString]) -> Result<Option<PathBuf>, Failure> {
 
 /// Whether the program is this very file. A wrapper or another release of the same name may treat its arguments and
 /// variables differently.
-pub(super) fn is_conclavectl(argv: &[OsString]) -> bool {
+pub(crate) fn is_conclavectl(argv: &[OsString]) -> bool {
     let Ok(Some(program)) = find_executable(argv) else { return false };
     matches!((program.canonicalize(), env::current_exe()), (Ok(program), Ok(own)) if program == own)
 }
@@ -84,7 +84,7 @@ pub(super) fn is_conclavectl(argv: &[OsString]) -> bool {
 /// # Errors
 /// With [`code::UNPROTECTED`] if the program was stopped or not started because `holding` was lost or about to be,
 /// or because its check failed.
-pub(super) async fn supervise(
+pub(crate) async fn supervise(
     holder: &mut Holder,
     resource: &[u8],
     holding: &Holding<'_>,
@@ -114,7 +114,7 @@ pub(super) async fn supervise(
 }
 
 /// Starts the program. The watchdog kills it at `deadline`, unless that is postponed.
-pub(super) fn start(
+pub(crate) fn start(
     argv: &[OsString],
     options: Supervision,
     deadline: Option<Instant>,
@@ -217,7 +217,7 @@ async fn stop_before_expiry(
     }
 }
 
-pub(super) fn cannot_run(argv: &[OsString], error: &io::Error) -> Failure {
+pub(crate) fn cannot_run(argv: &[OsString], error: &io::Error) -> Failure {
     let code = if error.kind() == io::ErrorKind::NotFound { code::NO_SUCH_PROGRAM } else { code::NOT_EXECUTABLE };
     Failure::new(code, format!("cannot run {}: {error}", quote(argv[0].as_encoded_bytes())))
 }
@@ -232,7 +232,7 @@ fn unprotected(argv: &[OsString], outcome: &str) -> Failure {
 }
 
 /// Fails with the code that a shell reports for `status`, unless that is 0.
-pub(super) fn check_status(status: ExitStatus) -> Result<(), Failure> {
+pub(crate) fn check_status(status: ExitStatus) -> Result<(), Failure> {
     match (status.code(), status.signal().unwrap_or_default()) {
         (Some(0), _) => Ok(()),
         (Some(code), _) => Err(Failure::new(code, format!("exit status {code}"))),
@@ -241,7 +241,7 @@ pub(super) fn check_status(status: ExitStatus) -> Result<(), Failure> {
 }
 
 /// Ends this command as its program ended.
-pub(super) fn exit_like(status: ExitStatus) -> Result<(), Failure> {
+pub(crate) fn exit_like(status: ExitStatus) -> Result<(), Failure> {
     match status.signal().and_then(Signal::from_named_raw) {
         // An exit code would not do. systemd counts only death by these signals as a clean stop, and a shell ends its
         // script after Ctrl-C only if the command died of it.

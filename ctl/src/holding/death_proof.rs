@@ -76,7 +76,7 @@ impl Origin {
 }
 
 /// The place of one lock's file.
-pub(super) struct DeathProof {
+pub(crate) struct DeathProof {
     directory: File,
     /// The ID of the lock's run marker. As a hash of the namespace and the name, it also names the file.
     marker: i64,
@@ -84,7 +84,7 @@ pub(super) struct DeathProof {
 
 impl DeathProof {
     /// Returns `None` unless this is a container's first process, and has a private directory in `/dev/shm`.
-    pub(super) fn open(holder: &Holder, name: &[u8]) -> Option<Self> {
+    pub(crate) fn open(holder: &Holder, name: &[u8]) -> Option<Self> {
         if !getpid().is_init() {
             return None;
         }
@@ -109,7 +109,7 @@ impl DeathProof {
     }
 
     /// Ends the session of the lock's holder, if the file proves that it is dead.
-    pub(super) async fn release_dead_holder(&self, client: &Client) {
+    pub(crate) async fn release_dead_holder(&self, client: &Client) {
         if let Some(record) = self.read_if_dead() {
             let _ = timeout(REVOCATION_TIMEOUT, self.revoke(client, record)).await;
         }
@@ -152,7 +152,7 @@ impl DeathProof {
     /// `found` is a read of the guard's key. Returns a path by which the program can open the file.
     ///
     /// Call this only after the wait for the run marker. Until then, an earlier holder's program may still be running.
-    pub(super) fn record(&self, guard: &Guard, found: &RangeResponse) -> io::Result<PathBuf> {
+    pub(crate) fn record(&self, guard: &Guard, found: &RangeResponse) -> io::Result<PathBuf> {
         let session = found.kvs.first().ok_or(io::ErrorKind::NotFound)?.lease;
         self.prune_if_full()?;
 
@@ -196,7 +196,7 @@ impl DeathProof {
 }
 
 /// Adds the record that a nested command has just written to its lock's file, so that a proof ends that too.
-pub(super) async fn note_instance(client: &Client, service: &str, address: &str) -> Option<()> {
+pub(crate) async fn note_instance(client: &Client, service: &str, address: &str) -> Option<()> {
     let path = env::var_os(PROOF_FILE)?;
 
     // Further processes at this address have keys that end in `#LEASE`. Only a single key is certain to be this one's.

@@ -1,5 +1,8 @@
 //! `lock`: holds a lock until a signal arrives, or while a program runs.
 
+mod preflight;
+mod standby;
+
 use std::{
     ffi::{OsStr, OsString},
     future::pending,
@@ -14,20 +17,21 @@ use conclave_net::systemd;
 use conclave_wire::etcdserverpb::RangeResponse;
 use tokio::time::timeout;
 
-use super::{
-    death_proof::DeathProof,
-    locks, nested, preflight, program,
-    program_check::ProgramCheck,
-    readiness::Readiness,
-    session::{Holder, Holding},
-    standby::outlast_outage,
-    systemd_watchdog,
-};
+use self::standby::outlast_outage;
+use super::locks;
 use crate::{
     arguments::bytes,
     cli::{Globals, Lock, Probing, ServiceInstance},
     client::Deadline,
     failure::{Failure, code},
+    holding::{
+        death_proof::DeathProof,
+        nested, program,
+        program_check::ProgramCheck,
+        readiness::Readiness,
+        session::{Holder, Holding},
+        systemd_watchdog,
+    },
     invocation::Invocation,
     print::{Printable, notice, quote},
     supervisor::Stop,
@@ -83,10 +87,7 @@ pub(super) async fn run(globals: &Globals, mut args: Lock) -> Result<(), Failure
 }
 
 /// Returns the check of `--check`, or else that of the nested `registration`, if there is one.
-pub(super) fn health_check(
-    args: &Lock,
-    registration: Option<&ServiceInstance>,
-) -> Result<Option<ProgramCheck>, Failure> {
+fn health_check(args: &Lock, registration: Option<&ServiceInstance>) -> Result<Option<ProgramCheck>, Failure> {
     if let Some(target) = args.check.clone() {
         if args.args.len() < 2 {
             return Err(Failure::bad_args("--check needs a program, as in `lock NAME --check=URL -- PROGRAM`"));

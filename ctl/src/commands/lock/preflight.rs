@@ -2,10 +2,12 @@
 
 use std::{env, ffi::OsString};
 
-use super::{discover, lock, nested, program, service};
+use super::health_check;
 use crate::{
     cli::{self, Cli, Command, Read, Service},
+    commands::{discover, service},
     failure::Failure,
+    holding::{nested, program},
     invocation::Invocation,
 };
 
@@ -24,7 +26,7 @@ pub(super) async fn check(words: &[OsString]) -> Result<(), Failure> {
         words = match command {
             Command::Lock(nested_lock) => {
                 let program = nested_lock.args.get(1..).unwrap_or_default();
-                lock::health_check(&nested_lock, nested::registration(program)?.as_ref())?;
+                health_check(&nested_lock, nested::registration(program)?.as_ref())?;
                 program.to_vec()
             }
             Command::Service(Service::Register(instance)) => {

@@ -26,7 +26,7 @@ const MAX_START_PAUSE: Duration = Duration::from_secs(1);
 const NOTICE_DELAY: Duration = Duration::from_secs(3);
 const SHELL: &str = "/bin/sh";
 
-pub(super) struct ProgramCheck {
+pub(crate) struct ProgramCheck {
     spec: Box<ProbeSpec>,
     /// The shell command that replaces the probe of `spec`.
     command: Option<[OsString; 3]>,
@@ -35,7 +35,7 @@ pub(super) struct ProgramCheck {
 
 impl ProgramCheck {
     /// Applies the defaults and limits that the members have for their own probes.
-    pub(super) fn new(target: &CheckTarget, options: &Probing) -> Result<Self, Failure> {
+    pub(crate) fn new(target: &CheckTarget, options: &Probing) -> Result<Self, Failure> {
         let invalid = |reason: String| Failure::bad_args(format!("invalid --check: {reason}"));
         let (network, command) = match target {
             CheckTarget::Network(check) => (check.clone(), None),
@@ -61,7 +61,7 @@ impl ProgramCheck {
 
     /// Waits until a program that has just started passes. Callers are waiting for it, so this does not wait for the
     /// interval after a failed probe.
-    pub(super) async fn first_pass(&self) {
+    pub(crate) async fn first_pass(&self) {
         let started = Instant::now();
         let mut notice_at = Some(started + NOTICE_DELAY);
         let mut streak = Streak::default();
@@ -85,12 +85,12 @@ impl ProgramCheck {
     }
 
     /// Waits until a passing check becomes critical, and returns the reason.
-    pub(super) async fn failure(&self) -> String {
+    pub(crate) async fn failure(&self) -> String {
         self.change_from(Health::Passing).await
     }
 
     /// Waits until a critical check passes.
-    pub(super) async fn recovery(&self) {
+    pub(crate) async fn recovery(&self) {
         self.change_from(Health::Critical).await;
     }
 
@@ -132,7 +132,7 @@ impl ProgramCheck {
     }
 
     /// Returns the output of the latest probe that failed.
-    pub(super) fn last_failure(&self) -> Option<String> {
+    pub(crate) fn last_failure(&self) -> Option<String> {
         self.last_failure.borrow().clone()
     }
 

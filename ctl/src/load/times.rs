@@ -8,7 +8,7 @@ use hdrhistogram::Histogram;
 const MAX_NANOS: u64 = 86_400_000_000_000;
 
 #[derive(Clone, Debug)]
-pub(in crate::commands) struct Times {
+pub(crate) struct Times {
     histogram: Histogram<u64>,
     /// Exact, whereas the histogram rounds up.
     max: Duration,
@@ -21,30 +21,30 @@ impl Default for Times {
 }
 
 impl Times {
-    pub(in crate::commands) fn add(&mut self, time: Duration) {
+    pub(crate) fn add(&mut self, time: Duration) {
         self.max = self.max.max(time);
         self.histogram.saturating_record(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
     }
 
-    pub(in crate::commands) fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.histogram.len()
     }
 
     /// This and the following statistics are in seconds, and 0 without samples.
-    pub(in crate::commands) fn max(&self) -> f64 {
+    pub(crate) fn max(&self) -> f64 {
         self.max.as_secs_f64()
     }
 
-    pub(in crate::commands) fn mean(&self) -> f64 {
+    pub(crate) fn mean(&self) -> f64 {
         self.histogram.mean() / 1e9
     }
 
-    pub(in crate::commands) fn deviation(&self) -> f64 {
+    pub(crate) fn deviation(&self) -> f64 {
         self.histogram.stdev() / 1e9
     }
 
     /// Returns an upper bound on the quantile `part`.
-    pub(in crate::commands) fn quantile(&self, part: f64) -> f64 {
+    pub(crate) fn quantile(&self, part: f64) -> f64 {
         (self.histogram.value_at_quantile(part) as f64 / 1e9).min(self.max())
     }
 }

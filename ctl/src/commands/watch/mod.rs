@@ -1,5 +1,7 @@
 //! `watch`: reads watch requests from the arguments, the environment or standard input.
 
+mod watcher;
+
 use std::{
     ffi::OsString,
     io::{self, BufRead},
@@ -9,10 +11,7 @@ use std::{
 
 use tokio::sync::mpsc;
 
-use super::{
-    watcher::{self, WatchCommand, WatchOptions},
-    words,
-};
+use self::watcher::{WatchCommand, WatchOptions};
 use crate::{
     arguments::Span,
     cli::{Globals, Watch, WatchLine, read_line},
@@ -20,6 +19,7 @@ use crate::{
     invocation::Invocation,
     print::quote,
     supervisor::keep_reaping_orphans,
+    words,
 };
 
 /// Capacity of the input queue. A script blocks when it is full.

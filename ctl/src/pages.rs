@@ -21,28 +21,28 @@ use crate::{
 };
 
 /// The most keys in any page. A keys-only read begins with this many.
-pub(super) const MAX_PAGE_KEYS: usize = 1_000;
+pub(crate) const MAX_PAGE_KEYS: usize = 1_000;
 /// The keys in the first page of a read with values. It is small because a single value can exceed a megabyte.
 const FIRST_PAGE_KEYS: usize = 16;
 /// Target size of a page.
-pub(super) const PAGE_BYTES: usize = 1 << 20;
+pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// A larger page of several keys is dropped at its first bytes, and requested again with fewer keys.
 const MAX_PAGE_BYTES: usize = 8 << 20;
 /// The member builds each dropped page in vain, so the number of keys shrinks fast.
 const SHRINK_FACTOR: usize = 8;
 /// The default of `--max-txn-ops`.
-pub(super) const USUAL_OPERATIONS: usize = 128;
+pub(crate) const USUAL_OPERATIONS: usize = 128;
 /// A member counts all keys of a range for its first page, which takes seconds for a million.
 const LONG_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Raises the default timeout. Call it after the first response, so that an unreachable cluster still fails soon.
-pub(super) fn allow_long_reads(globals: &Globals, client: &mut Client) {
+pub(crate) fn allow_long_reads(globals: &Globals, client: &mut Client) {
     if !globals.sources.contains_key("command-timeout") {
         Arc::make_mut(&mut client.config).command_timeout = LONG_READ_TIMEOUT;
     }
 }
 
-pub(super) struct Pages {
+pub(crate) struct Pages {
     /// Holds the request for the next page, which `ahead` has a copy of.
     reader: PageReader,
     /// The next page, if it has been requested.
@@ -57,7 +57,7 @@ pub(super) struct Pages {
 
 impl Pages {
     /// A `revision` of 0 uses the revision of the first page.
-    pub(super) fn new(client: Client, (key, range_end): (Bytes, Bytes), revision: i64, keys_only: bool) -> Self {
+    pub(crate) fn new(client: Client, (key, range_end): (Bytes, Bytes), revision: i64, keys_only: bool) -> Self {
         let limit = first_limit(keys_only);
         let request = pb::RangeRequest { key, range_end, revision, keys_only, limit, ..Default::default() };
         let reader = PageReader { client: BoundedClient::new(client), request };
@@ -72,22 +72,22 @@ impl Pages {
     }
 
     /// Returns the revision being read, or 0 if not yet known.
-    pub(super) fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.reader.request.revision
     }
 
     /// Whether the key that was last returned has its value and lease.
-    pub(super) fn has_values(&self) -> bool {
+    pub(crate) fn has_values(&self) -> bool {
         self.has_values
     }
 
     /// Takes effect after the page that is already requested.
-    pub(super) fn set_keys_only(&mut self, keys_only: bool) {
+    pub(crate) fn set_keys_only(&mut self, keys_only: bool) {
         self.keys_only = keys_only;
     }
 
     /// Returns the next key in ascending order, or `None` at the end. `--command-timeout` applies to each page.
-    pub(super) async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
+    pub(crate) async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
         // The connection shares this thread, and must get on with the next page.
         coop::consume_budget().await;
         loop {
@@ -167,7 +167,7 @@ impl PageReader {
 }
 
 /// Reads single keys, many in each transaction.
-pub(super) struct Lookups {
+pub(crate) struct Lookups {
     client: BoundedClient,
     /// The keys in the next transaction.
     limit: usize,
@@ -176,12 +176,12 @@ pub(super) struct Lookups {
 }
 
 impl Lookups {
-    pub(super) fn new(client: Client) -> Self {
+    pub(crate) fn new(client: Client) -> Self {
         Self { client: BoundedClient::new(client), limit: FIRST_PAGE_KEYS, max_limit: USUAL_OPERATIONS }
     }
 
     /// Reads at least the first of the `wanted` keys. Each must exist at the revision beside it.
-    pub(super) async fn read_first(
+    pub(crate) async fn read_first(
         &mut self,
         wanted: impl Iterator<Item = (Bytes, i64)>,
     ) -> Result<Vec<KeyValue>, Failure> {

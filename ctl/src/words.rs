@@ -8,7 +8,7 @@ use crate::failure::{Failure, code};
 
 /// # Errors
 /// Fails on an invalid escape in double quotes.
-pub(super) fn split(line: &[u8]) -> Result<Vec<OsString>, Failure> {
+pub(crate) fn split(line: &[u8]) -> Result<Vec<OsString>, Failure> {
     let mut words = Vec::new();
     let mut rest = line;
     while let Some(first) = rest.first() {
@@ -53,7 +53,7 @@ fn quoted_length(text: &[u8]) -> Option<usize> {
 
 /// Parses the double-quoted string at the start of `text`. Returns its content and the number of bytes that it occupies
 /// in `text`, or `None` if it is missing or malformed.
-pub(super) fn quoted(text: &[u8]) -> Option<(Vec<u8>, usize)> {
+pub(crate) fn quoted(text: &[u8]) -> Option<(Vec<u8>, usize)> {
     if text.first() != Some(&b'"') {
         return None;
     }

@@ -21,7 +21,7 @@ const CHANGES_IN_3_5: [&str; 2] = [
 ];
 
 /// Returns the warnings that apply, each as one line.
-pub(super) fn warnings(setup: EtcdSetup) -> Vec<&'static str> {
+pub(crate) fn warnings(setup: EtcdSetup) -> Vec<&'static str> {
     let is_before = |release| setup.release.is_some_and(|own| own < release);
     let mut warnings = Vec::new();
     if setup.is_auth_enabled && is_before((3, 7)) {

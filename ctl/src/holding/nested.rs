@@ -17,7 +17,7 @@ use crate::{
 const PASS_QUIT: &str = "pass-quit";
 
 /// Returns the arguments of a lock's program, if that is `service register` with a program of its own.
-pub(super) fn registration(words: &[OsString]) -> Result<Option<ServiceInstance>, Failure> {
+pub(crate) fn registration(words: &[OsString]) -> Result<Option<ServiceInstance>, Failure> {
     let may_register = words.iter().take_while(|word| *word != "--").any(|word| word == "register");
     if !may_register || !program::is_conclavectl(words) {
         return Ok(None);
@@ -34,21 +34,21 @@ pub(super) fn registration(words: &[OsString]) -> Result<Option<ServiceInstance>
 }
 
 /// Tells the nested command that it runs under a lock.
-pub(super) fn mark(command: &mut Command, passes_quit: bool, proof_file: Option<PathBuf>) {
+pub(crate) fn mark(command: &mut Command, passes_quit: bool, proof_file: Option<PathBuf>) {
     command.envs(proof_file.map(|path| (PROOF_FILE, path)));
     command.env(UNDER_LOCK, if passes_quit { PASS_QUIT } else { "true" });
 }
 
 /// Whether `lock` runs this command directly.
-pub(super) fn is_under_lock() -> bool {
+pub(crate) fn is_under_lock() -> bool {
     env::var_os(UNDER_LOCK).is_some()
 }
 
 /// Receives the lock's warning that it is about to kill this command and its program.
-pub(super) fn last_calls() -> io::Result<unix::Signal> {
+pub(crate) fn last_calls() -> io::Result<unix::Signal> {
     unix::signal(SignalKind::from_raw(LAST_CALL.as_raw()))
 }
 
-pub(super) fn lock_passes_quit() -> bool {
+pub(crate) fn lock_passes_quit() -> bool {
     env::var_os(UNDER_LOCK).is_some_and(|value| value == PASS_QUIT)
 }

@@ -16,14 +16,14 @@ use crate::{
 };
 
 /// Completes the start of a unit of `Type=notify`. Does nothing elsewhere.
-pub(super) fn tell_systemd() {
+pub(crate) fn tell_systemd() {
     if let Err(error) = systemd::notify("READY=1") {
         warn(format_args!("cannot notify systemd that this command is ready: {error}"));
     }
 }
 
 /// Serves `--ready-url` in the background. `state` returns whether the probe passes, and its text.
-pub(super) async fn serve(
+pub(crate) async fn serve(
     url: &Url,
     state: impl Fn() -> (bool, &'static str) + Clone + Send + 'static,
 ) -> Result<(), Failure> {
@@ -39,12 +39,12 @@ pub(super) async fn serve(
 }
 
 /// The readiness of `service register`. An outage of the cluster does not change it, because the program still serves.
-pub(super) struct InstanceReadiness {
+pub(crate) struct InstanceReadiness {
     is_listed: watch::Sender<bool>,
 }
 
 impl InstanceReadiness {
-    pub(super) async fn new(url: Option<&Url>) -> Result<Self, Failure> {
+    pub(crate) async fn new(url: Option<&Url>) -> Result<Self, Failure> {
         let (is_listed, receiver) = watch::channel(false);
         if let Some(url) = url {
             serve(url, move || if *receiver.borrow() { (true, "listed") } else { (false, "not listed") }).await?;
@@ -52,28 +52,28 @@ impl InstanceReadiness {
         Ok(Self { is_listed })
     }
 
-    pub(super) fn pass(&self) {
+    pub(crate) fn pass(&self) {
         self.is_listed.send_replace(true);
         if !nested::is_under_lock() {
             tell_systemd();
         }
     }
 
-    pub(super) fn fail(&self) {
+    pub(crate) fn fail(&self) {
         self.is_listed.send_replace(false);
     }
 }
 
 /// The readiness of `lock`.
 #[derive(Default)]
-pub(super) struct Readiness {
+pub(crate) struct Readiness {
     /// The session that has a place in the queue. Only [`Self::announce`] subscribes.
     candidate: watch::Sender<Option<Session>>,
 }
 
 impl Readiness {
     /// From now on, reports to systemd, and to the probe at `url`.
-    pub(super) async fn announce(&self, url: Option<&Url>) -> Result<(), Failure> {
+    pub(crate) async fn announce(&self, url: Option<&Url>) -> Result<(), Failure> {
         let mut first = self.candidate.subscribe();
         tokio::spawn(async move {
             if first.wait_for(Option::is_some).await.is_ok() {
@@ -91,18 +91,18 @@ impl Readiness {
         .await
     }
 
-    pub(super) fn pass_with(&self, session: &Session) {
+    pub(crate) fn pass_with(&self, session: &Session) {
         self.candidate.send_replace(Some(session.clone()));
     }
 
-    pub(super) fn fail(&self) {
+    pub(crate) fn fail(&self) {
         self.candidate.send_replace(None);
     }
 
     /// Passes once the waiter's key exists. A session alone does not show that permissions and quotas allow the lock.
     ///
     /// Never completes: it runs beside the wait for the lock, and is dropped when that ends.
-    pub(super) async fn pass_once_queued(&self, client: &Client, session: &Session, name: &[u8]) -> Infallible {
+    pub(crate) async fn pass_once_queued(&self, client: &Client, session: &Session, name: &[u8]) -> Infallible {
         if self.candidate.receiver_count() > 0 {
             let key = [name, format!("/{:x}", session.id()).as_bytes()].concat();
             let mut backoff = Backoff::default();

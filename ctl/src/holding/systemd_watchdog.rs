@@ -35,7 +35,7 @@ fn answer() {
 
 /// Answers in the background from now on. The first answer waits too, so that a short command which a watched program
 /// runs does not answer for it.
-pub(super) fn keep_answering() {
+pub(crate) fn keep_answering() {
     let Some(limit) = limit() else { return };
     tokio::spawn(async move {
         loop {
@@ -49,7 +49,7 @@ pub(super) fn keep_answering() {
 }
 
 /// Leaves the answers to a program that is about to start. It has the whole limit for its first one.
-pub(super) fn hand_over(command: &mut Command) {
+pub(crate) fn hand_over(command: &mut Command) {
     if limit().is_some() {
         command.env_remove(PID_VARIABLE);
         IS_HANDED_OVER.store(true, Relaxed);
@@ -58,6 +58,6 @@ pub(super) fn hand_over(command: &mut Command) {
 }
 
 /// Answers again, because the program has ended.
-pub(super) fn take_back() {
+pub(crate) fn take_back() {
     IS_HANDED_OVER.store(false, Relaxed);
 }

@@ -41,23 +41,23 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROTECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A command's current session, and the signals that stop it.
-pub(super) struct Holder {
-    pub(super) current: OpenSession,
-    pub(super) stop: Stop,
-    pub(super) readiness: Readiness,
-    pub(super) config: Config,
+pub(crate) struct Holder {
+    pub(crate) current: OpenSession,
+    pub(crate) stop: Stop,
+    pub(crate) readiness: Readiness,
+    pub(crate) config: Config,
 }
 
 /// One session, from its start until it is lost or closed.
-pub(super) struct OpenSession {
-    pub(super) client: conclave_client::Client,
+pub(crate) struct OpenSession {
+    pub(crate) client: conclave_client::Client,
     session: conclave_client::Session,
-    pub(super) ttl: Duration,
+    pub(crate) ttl: Duration,
     config: Config,
 }
 
 /// A key that a session holds. It can be deleted while the session is alive.
-pub(super) enum Holding<'a> {
+pub(crate) enum Holding<'a> {
     Lock(&'a Guard),
     /// A claimed job, and its queue's visibility timeout: the time that a claim lasts unless it is extended.
     Job(&'a Claim, Duration),
@@ -66,7 +66,7 @@ pub(super) enum Holding<'a> {
 }
 
 /// Returns the times of the session for `--ttl`.
-pub(super) fn session_options(ttl: Duration) -> SessionOptions {
+pub(crate) fn session_options(ttl: Duration) -> SessionOptions {
     // `grace` is how long after a heartbeat this process may rely on the session. A member does not renew the lease
     // for every heartbeat, so it can promise only two thirds of the TTL. A short TTL needs all of that for an election.
     let longest_grace = ttl * 2 / 3;
@@ -117,7 +117,7 @@ impl OpenSession {
     ///
     /// "Soon" is the TTL divided by `ttl_divisor`. With a TTL of 10 s and a divisor of 10, this completes once the
     /// session is protected for only 1 s more. The same fraction applies to a job's visibility timeout.
-    pub(super) async fn at_risk(&self, holding: &Holding<'_>, ttl_divisor: u32) {
+    pub(crate) async fn at_risk(&self, holding: &Holding<'_>, ttl_divisor: u32) {
         let holding_lost = async {
             match holding {
                 Holding::Lock(guard) => guard.lost().await,
@@ -132,7 +132,7 @@ impl OpenSession {
     }
 
     /// Returns the time at which [`Self::at_risk`] completes if nothing is renewed or deleted before then.
-    pub(super) fn at_risk_from(&self, holding: &Holding<'_>, ttl_divisor: u32) -> Instant {
+    pub(crate) fn at_risk_from(&self, holding: &Holding<'_>, ttl_divisor: u32) -> Instant {
         let now = Instant::now();
         let session_left = self.session.protected_until().saturating_duration_since(now);
         let mut left = session_left.saturating_sub(self.ttl / ttl_divisor);
@@ -143,7 +143,7 @@ impl OpenSession {
         now + left
     }
 
-    pub(super) fn protected_for(&self) -> Duration {
+    pub(crate) fn protected_for(&self) -> Duration {
         self.session.protected_until().saturating_duration_since(Instant::now())
     }
 
@@ -184,7 +184,7 @@ impl OpenSession {
     }
 
     /// Like [`Holder::acquire`], but returns `None` if the lock has a holder or waiter, and opens no new session.
-    pub(super) async fn try_acquire(&self, name: &str) -> Result<Option<(Guard, pb::RangeResponse)>, Failure> {
+    pub(crate) async fn try_acquire(&self, name: &str) -> Result<Option<(Guard, pb::RangeResponse)>, Failure> {
         let attempt = async {
             let guard = match self.session.mutex(name).try_lock().await {
                 Err(Error::Held) => return Ok(None),
@@ -233,14 +233,14 @@ fn describe_grant(guard: &Guard, value: Bytes, lease: i64) -> pb::RangeResponse 
 
 /// Whether a key under `NAME/` is not a lock key. One segment of a lock key names its lease: in hexadecimal, or in
 /// decimal as Node's `etcd3` does. That includes the keys of a nested lock, such as `NAME/a/LEASE_ID`.
-pub(super) fn is_foreign(name: &[u8], key: &[u8], lease: i64) -> bool {
+pub(crate) fn is_foreign(name: &[u8], key: &[u8], lease: i64) -> bool {
     let rest = String::from_utf8_lossy(key.strip_prefix(name).unwrap_or(key));
     let names_lease = |segment: &str, radix| i128::from_str_radix(segment, radix).is_ok_and(|id| id as i64 == lease);
     lease == 0 || !rest.split('/').any(|segment| names_lease(segment, 16) || names_lease(segment, 10))
 }
 
 /// Locks share etcd's layout, in which every key under `NAME/` is part of the queue.
-pub(super) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
+pub(crate) fn warn_if_foreign(name: &[u8], kv: &KeyValue) {
     if is_foreign(name, &kv.key, kv.lease) {
         let key = display(&kv.key, /* hex */ false);
         let name = display(name, /* hex */ false);
@@ -256,13 +256,13 @@ fn session_lost() -> Failure {
 
 impl Holder {
     /// Opens a session that ends about `ttl` seconds, at the latest, after this process. Zero or less means [`DEFAULT_TTL`].
-    pub(super) async fn new(invocation: &Invocation, ttl: i64) -> Result<Self, Failure> {
+    pub(crate) async fn new(invocation: &Invocation, ttl: i64) -> Result<Self, Failure> {
         Self::with_stop(invocation, ttl, Stop::new()?, Deadline::NEVER).await
     }
 
     /// `stop` exists before the session, so that no signal can end the process before it has closed the session.
     /// A refused token file is tried again until `deadline`.
-    pub(super) async fn with_stop(
+    pub(crate) async fn with_stop(
         invocation: &Invocation,
         ttl: i64,
         mut stop: Stop,
@@ -275,12 +275,12 @@ impl Holder {
         Ok(Self { current, stop, readiness: Readiness::default(), config: invocation.config.clone() })
     }
 
-    pub(super) fn session(&self) -> &conclave_client::Session {
+    pub(crate) fn session(&self) -> &conclave_client::Session {
         &self.current.session
     }
 
     /// Runs `work`, and again with a new session after each retryable failure. Returns `None` if a signal arrives in between.
-    pub(super) async fn rejoining<T>(
+    pub(crate) async fn rejoining<T>(
         &mut self,
         mut work: impl AsyncFnMut(&mut Self) -> Result<T, Failure>,
     ) -> Result<Option<T>, Failure> {
@@ -324,7 +324,7 @@ impl Holder {
     /// new one and joins the end of the queue again. A signal ends the wait with an error.
     ///
     /// During a long wait, `describe_holder` gets the holder's fencing token, and returns a line to print.
-    pub(super) async fn acquire(
+    pub(crate) async fn acquire(
         &mut self,
         name: &Bytes,
         value: Bytes,
@@ -355,7 +355,7 @@ impl Holder {
     ///
     /// # Errors
     /// With the text `expired` if the key is lost first.
-    pub(super) async fn hold(&mut self, guard: &Guard, expired: &str) -> Result<(), Failure> {
+    pub(crate) async fn hold(&mut self, guard: &Guard, expired: &str) -> Result<(), Failure> {
         tokio::select! {
             biased;
             () = self.stop.requested() => Ok(()),
@@ -367,7 +367,7 @@ impl Holder {
     }
 
     /// Ends the session, which releases everything that it holds. If no member responds, it expires instead.
-    pub(super) async fn close(self) {
+    pub(crate) async fn close(self) {
         self.readiness.fail();
         let session = self.current.session;
         if session.state() == State::Alive {

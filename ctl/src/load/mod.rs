@@ -32,8 +32,8 @@ use crate::{
     supervisor::Stop,
 };
 
-pub(super) use pacer::Pacer;
-pub(super) use times::Times;
+pub(crate) use pacer::Pacer;
+pub(crate) use times::Times;
 
 /// Interval between progress updates.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -45,22 +45,22 @@ const MAX_ERRORS: usize = 20;
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends requests sequentially.
-pub(super) trait Worker {
+pub(crate) trait Worker {
     /// Sends one request and waits for its response.
     async fn send_one(&mut self) -> Result<(), Fault>;
 }
 
 /// The results of a run.
 #[derive(Default)]
-pub(super) struct Load {
+pub(crate) struct Load {
     /// For each successful request, the time from when it was due until its response. This includes queueing.
-    pub(super) latency: Times,
+    pub(crate) latency: Times,
     /// For each successful request, the time from when it was sent until its response.
-    pub(super) service_time: Times,
-    pub(super) errors: BTreeMap<String, u64>,
-    pub(super) seconds: f64,
+    pub(crate) service_time: Times,
+    pub(crate) errors: BTreeMap<String, u64>,
+    pub(crate) seconds: f64,
     /// The run was interrupted.
-    pub(super) stopped: bool,
+    pub(crate) stopped: bool,
 }
 
 impl Load {
@@ -78,17 +78,17 @@ impl Load {
         }
     }
 
-    pub(super) fn failed(&self) -> u64 {
+    pub(crate) fn failed(&self) -> u64 {
         self.errors.values().sum()
     }
 
-    pub(super) fn per_second(&self) -> f64 {
+    pub(crate) fn per_second(&self) -> f64 {
         if self.seconds > 0.0 { self.service_time.count() as f64 / self.seconds } else { 0.0 }
     }
 }
 
 /// Runs the workers until the schedule ends or a stop signal arrives, then waits for in-flight requests.
-pub(super) async fn run<W: Worker + 'static>(pacer: Pacer, workers: Vec<W>, stop: &mut Stop) -> Load {
+pub(crate) async fn run<W: Worker + 'static>(pacer: Pacer, workers: Vec<W>, stop: &mut Stop) -> Load {
     let pacer = Rc::new(RefCell::new(pacer));
     let load = Rc::new(RefCell::new(Load::default()));
     let started = Instant::now();
@@ -155,7 +155,7 @@ async fn run_worker<W: Worker>(mut worker: W, pacer: Rc<RefCell<Pacer>>, load: R
 ///
 /// # Errors
 /// If one of the connections cannot be made.
-pub(super) async fn connect_clients(
+pub(crate) async fn connect_clients(
     invocation: &Invocation,
     clients: usize,
     connections: usize,
@@ -174,7 +174,7 @@ pub(super) async fn connect_clients(
 }
 
 /// Deletes all keys with `prefix` and returns the revision.
-pub(super) async fn delete_prefix(client: &mut Client, prefix: &[u8]) -> Result<i64, Fault> {
+pub(crate) async fn delete_prefix(client: &mut Client, prefix: &[u8]) -> Result<i64, Fault> {
     let key = Bytes::copy_from_slice(prefix);
     let request = pb::DeleteRangeRequest { range_end: state::prefix_end(&key), key, prev_kv: false };
     let deadline = Deadline::after(CLEANUP_TIMEOUT);
