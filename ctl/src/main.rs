@@ -4,10 +4,14 @@
 //!
 //! | Module | Job |
 //! |---|---|
+//! | `invocation`, `arguments`, `words` | The global flags; keys and ranges; the words of a typed line |
 //! | `client` | Connections, logins and retries |
 //! | `contexts` | Named endpoints and credentials from the user's configuration file |
 //! | `input`, `print`, `failure` | Line-oriented input; the five output formats; error messages and exit codes |
 //! | `server_error` | Tells which error a server returned |
+//! | `pages`, `load` | Long reads; the load of `bench` and `check` |
+//! | `recipe_keys`, `older_etcd` | Recognize the keys of recipes; warn about data from an older etcd |
+//! | `holding` | Holds a lock, and stops the user's program before it can pass on |
 //! | `supervisor` | Runs other programs, so that they do not outlive this process |
 //! | `consul`, `zookeeper` | Read the data and configuration of those systems; `consul` also replaces Consul's agent |
 //!
@@ -27,6 +31,7 @@ mod load;
 mod older_etcd;
 mod pages;
 mod print;
+mod recipe_keys;
 mod server_error;
 mod supervisor;
 mod words;

@@ -24,6 +24,7 @@ mod credential_file;
 mod http_client;
 mod macros;
 mod password;
+mod rate_quota;
 mod tls;
 mod token_expiry;
 
@@ -51,6 +52,7 @@ pub(crate) use credential_file::{EARLIER_PASSWORDS, PasswordFile};
 pub(crate) use http_client::{HttpClient, METRICS, http_builder, innermost};
 pub(crate) use macros::{rpc, stub};
 pub(crate) use password::prompt as prompt_password;
+pub(crate) use rate_quota::within_rate_quota;
 
 use crate::{
     cli::{FlagSource, Globals},

@@ -16,10 +16,8 @@ use super::{
     destination::{Changes, Destination, Put},
     error::MirrorError,
 };
+use crate::recipe_keys::{MARKER, contribution};
 
-/// The value of the mirror's additions. A client writes as many random hexadecimal digits, and that form tells a
-/// counter's keys from an application's.
-const MARKER: &[u8] = b"0000000000000000";
 /// One correction is enough, unless a write was repeated or the difference exceeds 64 bits.
 const MAX_CORRECTIONS: usize = 32;
 
@@ -28,20 +26,6 @@ pub(super) struct Counters {
     /// By `NAME/`.
     totals: BTreeMap<Bytes, i128>,
     name_bytes: usize,
-}
-
-/// If `kv` belongs to a counter, returns its `NAME/` and the key's share of the total.
-pub(in crate::commands) fn contribution(kv: &KeyValue) -> Option<(&[u8], i128)> {
-    let (stem, digits) = kv.key.split_last_chunk::<2>()?;
-    let power = str::from_utf8(digits).ok()?.parse::<u32>().ok().filter(|power| *power < u64::BITS)?;
-    let (prefix, sign) = match stem.strip_suffix(b"plus/") {
-        Some(prefix) => (prefix, 1),
-        None => (stem.strip_suffix(b"minus/")?, -1),
-    };
-
-    let has_marker = kv.value.len() == MARKER.len() && kv.value.iter().all(u8::is_ascii_hexdigit);
-    let is_counter = has_marker && kv.lease == 0 && prefix.ends_with(b"/");
-    is_counter.then(|| (prefix, sign * (i128::from(kv.version) << power)))
 }
 
 /// Returns the writes that add `amount`, or as much of it as fits in 64 bits.

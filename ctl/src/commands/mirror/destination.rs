@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 
 use super::witness::Witness;
 use crate::{
+    client::within_rate_quota,
     print::{Progress, warn},
-    server_error::ServerError,
 };
 
 /// Maximum bytes per transaction. Members accept at least 1.5 MiB.
@@ -125,20 +125,6 @@ fn operation((key, change): (Bytes, Option<Put>)) -> RequestOp {
         None => Request::RequestDeleteRange(DeleteRangeRequest { key, ..Default::default() }),
     };
     RequestOp { request: Some(request) }
-}
-
-/// Repeats `write` until the destination's rate quota admits it.
-pub(in crate::commands) async fn within_rate_quota<T>(
-    mut write: impl AsyncFnMut() -> Result<T, Error>,
-) -> Result<T, Error> {
-    let mut backoff = Backoff::default();
-    loop {
-        match write().await {
-            Err(error) if error.is_rate_error() => warn(format_args!("{error}; waiting")),
-            done => return done,
-        }
-        backoff.wait().await;
-    }
 }
 
 impl Destination {

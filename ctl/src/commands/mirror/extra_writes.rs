@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use conclave_client::Error;
 
-use super::{copy::Mirror, destination::within_rate_quota, survey::Survey};
-use crate::print::quote;
+use super::{copy::Mirror, survey::Survey};
+use crate::{client::within_rate_quota, print::quote};
 
 /// The space set aside for one write. It takes a few hundred bytes, so the writes leave most of the free space.
 const RESERVED_BYTES_PER_WRITE: i64 = 4 << 10;

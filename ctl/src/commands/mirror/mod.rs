@@ -32,11 +32,6 @@ use conclave_wire::{
     etcdserverpb::{RangeRequest, ResponseHeader},
 };
 
-pub(super) use self::{
-    counters::contribution,
-    destination::within_rate_quota,
-    survey::{Recipe, parent_of, split_number},
-};
 use crate::{
     arguments::bytes,
     cli::{self, Globals},

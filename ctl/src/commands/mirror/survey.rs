@@ -14,29 +14,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use conclave_wire::mvccpb::KeyValue;
-use serde::Deserialize;
 
 use super::{
     counters::Counters,
     deferred::{CONSUL_HOLDERS, CONSUL_META, Deferred},
 };
+use crate::recipe_keys::{Recipe, parent_of, parse_number, split_number};
 
-const REVISION_DIGITS: usize = 20;
 const BATCH_DIGITS: usize = 12;
-
-/// The value of `NAME/about`.
-#[derive(Deserialize)]
-#[serde(tag = "recipe", rename_all = "kebab-case")]
-pub(in crate::commands) enum Recipe {
-    Queue,
-    Topic,
-    Ring,
-    TwoPhase,
-    Saga,
-    Assigner,
-    RateLimiter,
-    Scheduler,
-}
 
 /// An earlier key under `NAME/` that gives the later ones a meaning.
 enum Clue {
@@ -65,21 +50,6 @@ pub(super) struct Survey {
     consul_keys: BTreeMap<Vec<u8>, i64>,
     /// The size of the names in `consul_keys` and `queue_versions`.
     name_bytes: usize,
-}
-
-/// Returns `NAME/` if `key` is `NAME/segment`.
-pub(in crate::commands) fn parent_of(key: &[u8], segment: &[u8]) -> Option<Vec<u8>> {
-    key.strip_suffix(segment).filter(|parent| parent.ends_with(b"/")).map(Vec::from)
-}
-
-fn parse_number(digits: &[u8], radix: u32) -> Option<i64> {
-    i64::from_str_radix(str::from_utf8(digits).ok()?, radix).ok()
-}
-
-/// Splits a key into its stem and a final number that is formatted like a revision.
-pub(in crate::commands) fn split_number(key: &[u8]) -> Option<(&[u8], i64)> {
-    let (stem, digits) = key.split_last_chunk::<REVISION_DIGITS>()?;
-    Some((stem, parse_number(digits, 10)?))
 }
 
 impl Survey {

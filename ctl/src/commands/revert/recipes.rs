@@ -11,12 +11,10 @@ use conclave_wire::mvccpb::KeyValue;
 
 use super::{Scope, state::State};
 use crate::{
-    commands::{
-        diff::Keys,
-        mirror::{Recipe, contribution, parent_of, split_number},
-    },
+    commands::diff::Keys,
     failure::{Failure, code},
     print::{quote, warn},
+    recipe_keys::{Recipe, contribution, parent_of, split_number},
     server_error::{Kind, ServerError},
 };
 

@@ -24,8 +24,8 @@ use super::{Commands, Job, PREVIEW_FIRST, Scope, backups, origin, spool};
 use crate::{
     arguments::bytes,
     cli::{RestoreTarget, Revert},
-    client::{Client, Fault},
-    commands::{backup::Scratch, diff::Keys, mirror::within_rate_quota},
+    client::{Client, Fault, within_rate_quota},
+    commands::{backup::Scratch, diff::Keys},
     failure::{Failure, code},
     pages::{MAX_PAGE_KEYS, PAGE_BYTES, Pages},
     server_error::ServerError,

@@ -25,8 +25,7 @@ use super::{
     saved::{Bookmark, SavedPlan},
 };
 use crate::{
-    client::Fault,
-    commands::mirror::within_rate_quota,
+    client::{Fault, within_rate_quota},
     failure::{Failure, code},
     pages::USUAL_OPERATIONS,
     print::{quote, warn},
