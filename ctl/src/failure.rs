@@ -141,6 +141,12 @@ impl From<BackupError> for Failure {
     }
 }
 
+impl From<crate::supervisor::Error> for Failure {
+    fn from(error: crate::supervisor::Error) -> Self {
+        Self::new(code::ERROR, error.to_string())
+    }
+}
+
 impl From<io::Error> for Failure {
     /// Only for output errors. Other I/O errors need their own context.
     fn from(error: io::Error) -> Self {

@@ -69,7 +69,7 @@ fn run() -> Result<(), Failure> {
     let line: Vec<_> = std::env::args_os().collect();
     // `supervisor` starts this executable again, as a watchdog over the program that it runs.
     if line.get(1).is_some_and(|first| first == supervisor::watchdog::FLAG) {
-        return block_on(supervisor::watchdog::run(&line[2..]), MAX_BLOCKING_THREADS);
+        return block_on(async { Ok(supervisor::watchdog::run(&line[2..]).await?) }, MAX_BLOCKING_THREADS);
     }
     let environment: Vec<(OsString, OsString)> = std::env::vars_os().collect();
     match cli::read(line, &environment, &mut print::warn)? {

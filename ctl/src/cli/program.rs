@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::value;
+use crate::supervisor::Options;
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Supervision {
@@ -29,4 +30,17 @@ pub(crate) struct Supervision {
     /// The position in the command line of the program that messages name.
     #[arg(skip)]
     pub(crate) named_word: usize,
+}
+
+impl From<Supervision> for Options {
+    fn from(flags: Supervision) -> Self {
+        Self {
+            kill_after: flags.kill_after.unwrap_or_default(),
+            wait_for_daemons: flags.wait_for_daemons,
+            leave_daemons: flags.leave_daemons,
+            time_limit: flags.time_limit,
+            is_nested: flags.is_nested,
+            nested_drain: flags.nested_drain,
+        }
+    }
 }

@@ -15,10 +15,8 @@ use std::{
 use conclave_client::passwords_in;
 
 use super::{Config, Credentials};
-use crate::{cli::Globals, print::warn};
+use crate::{cli::Globals, print::warn, supervisor::EARLIER_PASSWORDS};
 
-/// Passes a file's path and earlier values, as JSON, to a `conclavectl` that this one runs. No other program gets it.
-pub(crate) const EARLIER_PASSWORDS: &str = "CONCLAVE_EARLIER_PASSWORDS";
 /// Enough for the newest value, the one before it, and the last accepted one.
 const MAX_VALUES: usize = 3;
 const REREAD_INTERVAL: Duration = Duration::from_secs(1);

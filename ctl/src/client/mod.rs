@@ -48,7 +48,7 @@ use conclave_client::{
     read_token_file,
 };
 use credential_file::CredentialFile;
-pub(crate) use credential_file::{EARLIER_PASSWORDS, PasswordFile};
+pub(crate) use credential_file::PasswordFile;
 pub(crate) use http_client::{HttpClient, METRICS, http_builder, innermost};
 pub(crate) use macros::{rpc, stub};
 pub(crate) use password::prompt as prompt_password;

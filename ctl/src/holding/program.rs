@@ -35,7 +35,7 @@ use crate::{
     cli::Supervision,
     failure::{Failure, code},
     print::{quote, warn},
-    supervisor::{Event, Running, Tree},
+    supervisor::{Event, Process, Running, Tree, Warning},
 };
 
 /// The program gets SIGTERM a tenth of the TTL before its lock can expire, and SIGKILL a thirtieth before. Under a
@@ -120,9 +120,32 @@ pub(crate) fn start(
     deadline: Option<Instant>,
     prepare: impl FnOnce(&mut Command),
 ) -> Result<Running, Failure> {
+    let name = quote(argv[options.named_word].as_encoded_bytes());
+    let warn = move |warning, example| print_warning(&name, warning, example);
     Tree::spawn(argv, deadline, prepare)
-        .and_then(|tree| Running::new(tree, quote(argv[options.named_word].as_encoded_bytes()), options))
+        .and_then(|tree| Running::new(tree, options.into(), warn))
         .map_err(|error| cannot_run(argv, &error))
+}
+
+fn print_warning(name: &str, warning: Warning, example: Option<Process>) {
+    let example = example.map(|process| format!("{} (pid {})", quote(process.name.as_bytes()), process.pid));
+    match warning {
+        Warning::TimeLimitReached => warn(format_args!("{name} has reached --time-limit; stopping it")),
+        Warning::Killed => warn(format_args!("{name} did not stop within --kill-after and was killed")),
+        Warning::Waiting { could_leave_daemons } => {
+            let example = example.map(|process| format!(", such as {process}")).unwrap_or_default();
+            let advice =
+                if could_leave_daemons { "; add --leave-daemons if they are not part of the work" } else { "" };
+            warn(format_args!("{name} has exited; waiting for its background processes{example}{advice}"));
+        }
+        Warning::HelperLeft => {
+            let Some(helper) = example else { return };
+            warn(format_args!(
+                "{name} has exited, and its helper {helper} continues unsupervised; add --wait-for-daemons if it is part \
+                 of the work"
+            ));
+        }
+    }
 }
 
 /// Runs the program to its end. If `holding` is lost or about to expire first, all its processes are stopped.

@@ -16,6 +16,7 @@
 
 mod deadline;
 mod descendants;
+mod error;
 mod leftovers;
 mod orphans;
 mod processes;
@@ -35,9 +36,10 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use error::Error;
 pub(crate) use orphans::keep_reaping_orphans;
-use processes::Process;
-pub(crate) use running::{Event, Running};
+pub(crate) use processes::Process;
+pub(crate) use running::{Event, Options, Running, Warning};
 use rustix::{
     fs::{MemfdFlags, memfd_create},
     process::{Pid, Signal, getpid, set_child_subreaper},
@@ -54,6 +56,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) const UNDER_LOCK: &str = "CONCLAVE_UNDER_LOCK";
 /// The variable with the path of the lock's proof of death, if it has one. It reaches as far as [`UNDER_LOCK`].
 pub(crate) const PROOF_FILE: &str = "CONCLAVE_PROOF_FILE";
+/// Passes a password file's path and earlier values, as JSON, to a `conclavectl` that this one runs.
+/// No other program gets it.
+pub(crate) const EARLIER_PASSWORDS: &str = "CONCLAVE_EARLIER_PASSWORDS";
 /// Tells a nested command that its lock is about to kill it. A process that does not expect this signal ignores it.
 pub(crate) const LAST_CALL: Signal = Signal::URG;
 
@@ -127,7 +132,7 @@ fn spawn_watchdog(
     let mut command = Command::new("/proc/self/exe");
     command.arg0("conclave-watchdog").args([watchdog::FLAG, mode]);
     command.arg(std::process::id().to_string()).arg(report.as_raw_fd().to_string()).args(words);
-    command.env_remove(crate::client::EARLIER_PASSWORDS).env_remove(UNDER_LOCK).env_remove(PROOF_FILE);
+    command.env_remove(EARLIER_PASSWORDS).env_remove(UNDER_LOCK).env_remove(PROOF_FILE);
     prepare(&mut command);
     Ok((command.spawn()?, report))
 }

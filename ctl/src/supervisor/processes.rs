@@ -13,9 +13,9 @@ use rustix::{
 
 /// Fields of `/proc/PID/stat`.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Process {
-    pub(super) pid: i32,
-    pub(super) name: String,
+pub(crate) struct Process {
+    pub(crate) pid: i32,
+    pub(crate) name: String,
     pub(super) parent: i32,
     pub(super) group: i32,
     pub(super) session: i32,

@@ -25,10 +25,6 @@ use super::{
     signals::Terminal,
     watchdog::Report,
 };
-use crate::{
-    cli::Supervision,
-    print::{quote, warn},
-};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time from the program's exit until its remaining processes are reported.
@@ -38,6 +34,38 @@ const WARNING_DELAY: Duration = Duration::from_secs(1);
 const UNHEALTHY_KILL_AFTER: Duration = Duration::from_secs(10);
 /// However short `--kill-after` is, a nested command needs this long to pass a signal on.
 const MIN_NESTED_WARNING: Duration = Duration::from_millis(500);
+
+/// How a program is stopped, and what counts as its work.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Options {
+    /// The time from a request to stop until SIGKILL. Zero means no limit.
+    pub(crate) kill_after: Duration,
+    /// Whether even helpers count as work, and even after the program has failed.
+    pub(crate) wait_for_daemons: bool,
+    /// Whether daemons do not count as work.
+    pub(crate) leave_daemons: bool,
+    /// The time after which the program is stopped.
+    pub(crate) time_limit: Option<Duration>,
+    /// Whether the program is `conclavectl` again, which passes signals on to a program of its own.
+    pub(crate) is_nested: bool,
+    /// The part of `kill_after` that was added for a nested command's drain.
+    pub(crate) nested_drain: Duration,
+}
+
+/// Something that the user should know about a run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Warning {
+    TimeLimitReached,
+    /// The program has not stopped within [`Options::kill_after`].
+    Killed,
+    /// The program has exited, and the run waits for its other processes.
+    Waiting {
+        /// Whether [`Options::leave_daemons`] would have ended the run.
+        could_leave_daemons: bool,
+    },
+    /// The run is over, and any remaining helper continues unsupervised.
+    HelperLeft,
+}
 
 pub(crate) enum Event {
     /// A signal that asks the program to stop. The caller passes it to [`Running::forward`].
@@ -49,11 +77,8 @@ pub(crate) enum Event {
 /// One run of a program.
 pub(crate) struct Running {
     pub(crate) tree: Tree,
-    /// The program's name, quoted for messages.
-    name: String,
-    options: Supervision,
-    /// Zero means no limit.
-    kill_after: Duration,
+    warn: Box<dyn Fn(Warning, Option<Process>)>,
+    options: Options,
     terminal: Terminal,
     /// The end of the time limit, until it has been enforced.
     stop_at: Option<Instant>,
@@ -71,13 +96,17 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    pub(crate) fn new(mut tree: Tree, name: String, options: Supervision) -> io::Result<Self> {
+    /// `warn` gets each warning, with an example of the processes that it is about.
+    pub(crate) fn new(
+        mut tree: Tree,
+        options: Options,
+        warn: impl Fn(Warning, Option<Process>) + 'static,
+    ) -> io::Result<Self> {
         tree.is_nested = options.is_nested;
         Ok(Self {
             tree,
-            name,
+            warn: Box::new(warn),
             options,
-            kill_after: options.kill_after.unwrap_or_default(),
             terminal: Terminal::new()?,
             stop_at: options.time_limit.and_then(|limit| Instant::now().checked_add(limit)),
             is_stopping: false,
@@ -104,8 +133,8 @@ impl Running {
 
     /// Asks a program that has failed its health check to stop. The next steps kill it if it does not.
     pub(crate) fn stop_unhealthy(&mut self) {
-        if self.kill_after.is_zero() || self.kill_after > UNHEALTHY_KILL_AFTER {
-            self.kill_after = UNHEALTHY_KILL_AFTER;
+        if self.options.kill_after.is_zero() || self.options.kill_after > UNHEALTHY_KILL_AFTER {
+            self.options.kill_after = UNHEALTHY_KILL_AFTER;
             self.options.nested_drain = Duration::ZERO;
         }
         self.forward(Signal::TERM);
@@ -115,9 +144,9 @@ impl Running {
         if self.stop_at.take_if(|at| *at <= Instant::now()).is_none() {
             return;
         }
-        warn(format_args!("{} has reached --time-limit; stopping it", self.name));
-        if self.kill_after.is_zero() {
-            self.kill_after = UNHEALTHY_KILL_AFTER;
+        (self.warn)(Warning::TimeLimitReached, None);
+        if self.options.kill_after.is_zero() {
+            self.options.kill_after = UNHEALTHY_KILL_AFTER;
         }
         // The run has failed, even if the program answers the signal with exit code 0.
         self.interrupted_by.get_or_insert(Signal::TERM);
@@ -220,20 +249,15 @@ impl Running {
         let since = *self.background_since.get_or_insert_with(Instant::now);
         if !self.has_warned && !self.options.wait_for_daemons && since.elapsed() >= WARNING_DELAY {
             let work = without_ssh_proxies(self.tree.top_processes()).into_iter().min_by_key(is_helper);
-            let example = work.map(|process| format!(", such as {}", describe(&process))).unwrap_or_default();
-            let advice = if leftovers == Leftovers::Daemons && !self.is_stopping {
-                "; add --leave-daemons if they are not part of the work"
-            } else {
-                ""
-            };
-            warn(format_args!("{} has exited; waiting for its background processes{example}{advice}", self.name));
+            let could_leave_daemons = leftovers == Leftovers::Daemons && !self.is_stopping;
+            (self.warn)(Warning::Waiting { could_leave_daemons }, work);
             self.has_warned = true;
         }
     }
 
     /// Each call kills again, because a process can fork between being listed and being killed.
     fn kill_if_overdue(&mut self) {
-        let limit = self.kill_after;
+        let limit = self.options.kill_after;
         let Some(start) = self.kill_timer_start.filter(|_| !limit.is_zero()) else { return };
         let remaining = limit.saturating_sub(start.elapsed());
         if !remaining.is_zero() {
@@ -245,7 +269,7 @@ impl Running {
         }
 
         if self.interrupted_by.replace(Signal::KILL) != Some(Signal::KILL) {
-            warn(format_args!("{} did not stop within --kill-after and was killed", self.name));
+            (self.warn)(Warning::Killed, None);
         }
         self.tree.signal(Signal::KILL);
     }
@@ -270,15 +294,8 @@ impl Running {
 
     fn leave_daemons(&mut self) -> io::Result<()> {
         // Even a helper could be the real work, which now loses its lock or registration.
-        if !self.options.leave_daemons
-            && let Some(helper) = self.tree.top_processes().first()
-        {
-            warn(format_args!(
-                "{} has exited, and its helper {} continues unsupervised; add --wait-for-daemons if it is part of the \
-                 work",
-                self.name,
-                describe(helper)
-            ));
+        if !self.options.leave_daemons {
+            (self.warn)(Warning::HelperLeft, self.tree.top_processes().into_iter().next());
         }
         self.tree.detach()
     }
@@ -289,8 +306,4 @@ impl Running {
             _ => status,
         }
     }
-}
-
-fn describe(process: &Process) -> String {
-    format!("{} (pid {})", quote(process.name.as_bytes()), process.pid)
 }

@@ -6,8 +6,7 @@ use rustix::process::Signal;
 use signal_hook::iterator::{SignalsInfo, exfiltrator::WithRawSiginfo};
 use tokio::signal::unix::{self, SignalKind};
 
-use super::processes::has_terminal;
-use crate::failure::{Failure, code};
+use super::{Error, processes::has_terminal};
 
 /// The signals that `Stop` receives besides SIGINT and SIGTERM, unless they are ignored at start, as SIGHUP is under
 /// `nohup`. A fatal signal that is not listed still ends the process at once.
@@ -35,13 +34,13 @@ pub(crate) struct Stop {
 
 impl Stop {
     /// For a command that every signal stops.
-    pub(crate) fn new() -> Result<Self, Failure> {
+    pub(crate) fn new() -> Result<Self, Error> {
         Self::for_command(/* has_program */ false)
     }
 
     /// A command with a program is stopped only by the signals that stop a program. A reload or a log rotation is often
     /// sent to every machine, and must not end the commands that stand by.
-    pub(crate) fn for_command(has_program: bool) -> Result<Self, Failure> {
+    pub(crate) fn for_command(has_program: bool) -> Result<Self, Error> {
         let mut stop = Self { streams: Vec::new(), has_program, had_terminal: has_terminal(), passes_quit: false };
         stop.receive(&[Signal::INT, Signal::TERM])?;
         stop.receive(&without_ignored(&OTHERS))?;
@@ -52,7 +51,7 @@ impl Stop {
     }
 
     /// Returns another receiver of the signals that arrive from now on.
-    pub(crate) fn subscribe(&self) -> Result<Self, Failure> {
+    pub(crate) fn subscribe(&self) -> Result<Self, Error> {
         Ok(Self::for_command(self.has_program)?.passing_quit(self.passes_quit))
     }
 
@@ -69,15 +68,14 @@ impl Stop {
     /// Also receives the signals that were ignored at start. A server under `nohup` may still handle SIGHUP.
     ///
     /// Call this after the last program has been started, because a later one would not inherit that they are ignored.
-    pub(crate) fn receive_ignored(&mut self) -> Result<(), Failure> {
+    pub(crate) fn receive_ignored(&mut self) -> Result<(), Error> {
         self.receive(&OTHERS)
     }
 
-    fn receive(&mut self, signals: &[Signal]) -> Result<(), Failure> {
+    fn receive(&mut self, signals: &[Signal]) -> Result<(), Error> {
         for &signal in signals {
             if self.streams.iter().all(|(received, _)| *received != signal) {
-                let stream = unix::signal(SignalKind::from_raw(signal.as_raw()))
-                    .map_err(|error| Failure::new(code::ERROR, format!("cannot listen for signals: {error}")))?;
+                let stream = unix::signal(SignalKind::from_raw(signal.as_raw())).map_err(Error::Signals)?;
                 self.streams.push((signal, stream));
             }
         }

@@ -5,11 +5,10 @@
 //! program. It is a Linux *subreaper*: a descendant whose parent exits becomes the watchdog's child, so no daemon can
 //! escape it. It writes the program's state, a `Report`, to an in-memory file that `conclavectl` reads.
 //!
-//! For a program under a lock, that file also holds a [`deadline`], at which the watchdog kills all its descendants.
+//! For a program under a lock, that file also holds a `deadline`, at which the watchdog kills all its descendants.
 
 use std::{ffi::OsString, fs::File, io, os::unix::fs::FileExt, process::Command, time::Duration};
 
-use conclave_client::clock::MAX_TIMER;
 use rustix::{
     io::Errno,
     process::{Pid, Signal, getpid, getppid, set_child_subreaper, set_parent_process_death_signal, setsid},
@@ -17,11 +16,12 @@ use rustix::{
 use tokio::signal::unix::{self, SignalKind};
 
 use super::{
-    POLL_INTERVAL, Stop, deadline, descendants,
+    Error, POLL_INTERVAL, Stop,
+    deadline::{self, MAX_TIMER},
+    descendants,
     leftovers::Leftovers,
     processes::{self, Process},
 };
-use crate::failure::{Failure, code};
 
 /// The first argument of a watchdog. The mode, the parent's ID, the parent's descriptor of the report file and the
 /// command line follow.
@@ -96,10 +96,11 @@ impl Report {
     }
 }
 
-pub(crate) async fn run(args: &[OsString]) -> Result<(), Failure> {
+/// Runs the watchdog. `args` are the arguments after [`FLAG`].
+pub(crate) async fn run(args: &[OsString]) -> Result<(), Error> {
     // Catch the terminating signals and ignore them. The parent decides what a signal means.
     let _signals = Stop::new()?;
-    watch(args).await.map_err(|error| Failure::new(code::ERROR, format!("cannot supervise the program: {error}")))
+    watch(args).await.map_err(Error::Watchdog)
 }
 
 async fn watch(args: &[OsString]) -> io::Result<()> {
