@@ -123,7 +123,7 @@ impl Secret {
                 (contents, path.display().to_string())
             }
             Self::PasswordCommand(command) => {
-                let output = crate::supervisor::run(&["sh".into(), "-c".into(), command.into()], |shell| {
+                let output = conclave_supervisor::run(&["sh".into(), "-c".into(), command.into()], |shell| {
                     shell.stdout(Stdio::piped());
                 });
                 let output = output.and_then(|output| match output.status.success() {

@@ -141,8 +141,8 @@ impl From<BackupError> for Failure {
     }
 }
 
-impl From<crate::supervisor::Error> for Failure {
-    fn from(error: crate::supervisor::Error) -> Self {
+impl From<conclave_supervisor::Error> for Failure {
+    fn from(error: conclave_supervisor::Error) -> Self {
         Self::new(code::ERROR, error.to_string())
     }
 }

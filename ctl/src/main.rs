@@ -12,7 +12,6 @@
 //! | `pages`, `load` | Long reads; the load of `bench` and `check` |
 //! | `recipe_keys`, `older_etcd` | Recognize the keys of recipes; warn about data from an older etcd |
 //! | `holding` | Holds a lock, and stops the user's program before it can pass on |
-//! | `supervisor` | Runs other programs, so that they do not outlive this process |
 //! | `consul`, `zookeeper` | Read the data and configuration of those systems; `consul` also replaces Consul's agent |
 //!
 //! See each `mod.rs` for details, and `docs/conclavectl.md` for a comparison with etcdctl.
@@ -33,11 +32,12 @@ mod pages;
 mod print;
 mod recipe_keys;
 mod server_error;
-mod supervisor;
 mod words;
 mod zookeeper;
 
 use std::{ffi::OsString, process::ExitCode, time::Duration};
+
+use conclave_supervisor::watchdog;
 
 use cli::{Backup, Command, Read};
 use failure::{Failure, code};
@@ -67,9 +67,9 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), Failure> {
     let line: Vec<_> = std::env::args_os().collect();
-    // `supervisor` starts this executable again, as a watchdog over the program that it runs.
-    if line.get(1).is_some_and(|first| first == supervisor::watchdog::FLAG) {
-        return block_on(async { Ok(supervisor::watchdog::run(&line[2..]).await?) }, MAX_BLOCKING_THREADS);
+    // The supervisor starts this executable again, as a watchdog over the program that it runs.
+    if line.get(1).is_some_and(|first| first == watchdog::FLAG) {
+        return block_on(async { Ok(watchdog::run(&line[2..]).await?) }, MAX_BLOCKING_THREADS);
     }
     let environment: Vec<(OsString, OsString)> = std::env::vars_os().collect();
     match cli::read(line, &environment, &mut print::warn)? {

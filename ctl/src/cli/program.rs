@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
+use conclave_supervisor::Options;
 
 use super::value;
-use crate::supervisor::Options;
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Supervision {

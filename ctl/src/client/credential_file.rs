@@ -13,9 +13,10 @@ use std::{
 };
 
 use conclave_client::passwords_in;
+use conclave_supervisor::EARLIER_PASSWORDS;
 
 use super::{Config, Credentials};
-use crate::{cli::Globals, print::warn, supervisor::EARLIER_PASSWORDS};
+use crate::{cli::Globals, print::warn};
 
 /// Enough for the newest value, the one before it, and the last accepted one.
 const MAX_VALUES: usize = 3;

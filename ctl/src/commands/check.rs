@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_state::state;
+use conclave_supervisor::Stop;
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient, maintenance_client::MaintenanceClient};
 
 use super::{
@@ -21,7 +22,6 @@ use crate::{
     invocation::Invocation,
     load::{self, Load, Pacer, Worker},
     print::{emit, quote, shell_word},
-    supervisor::Stop,
 };
 
 /// The loads of `check perf`: (name, writes per second, concurrent clients).

@@ -180,7 +180,8 @@ fn run_editor(path: &Path) -> Result<(), Failure> {
     let words = ["sh".into(), "-c".into(), format!("{editor} \"$1\"").into(), "sh".into(), path.into()];
     // Some editors use Ctrl-C as a command. The supervisor kills the editor if this process dies, so install a
     // handler that ignores the signal.
-    let ended = signal(SignalKind::interrupt()).and_then(|_ignored| Ok(crate::supervisor::run(&words, |_| {})?.status));
+    let ended =
+        signal(SignalKind::interrupt()).and_then(|_ignored| Ok(conclave_supervisor::run(&words, |_| {})?.status));
     match ended {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure::new(code::ERROR, format!("the editor ended with {status}: nothing was written"))

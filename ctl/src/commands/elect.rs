@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use conclave_client::Backoff;
+use conclave_supervisor::Stop;
 use conclave_wire::{
     etcdserverpb as pb,
     v3electionpb::{LeaderRequest, LeaderResponse, election_client::ElectionClient},
@@ -17,7 +18,6 @@ use crate::{
     holding::session::{Holder, warn_if_foreign},
     invocation::Invocation,
     print::{Printable, warn},
-    supervisor::Stop,
 };
 
 /// Seconds that a leader's lease lives at most after its last renewal, as in etcdctl.

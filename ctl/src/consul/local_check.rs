@@ -4,6 +4,7 @@ use std::{ffi::OsString, io, net::SocketAddr, pin::pin, process::Stdio, time::Du
 
 use conclave_net::lookup::resolve_authority;
 use conclave_registry::{Health, ProbeSpec, Thresholds};
+use conclave_supervisor::Tree;
 use futures::future::maybe_done;
 use tokio::{
     io::AsyncReadExt,
@@ -13,7 +14,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use crate::{client::innermost, supervisor::Tree};
+use crate::client::innermost;
 
 /// As in Consul's agent.
 const MAX_OUTPUT_BYTES: u64 = 4096;

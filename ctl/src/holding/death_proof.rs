@@ -23,6 +23,7 @@ use std::{
 };
 
 use conclave_client::{Client, Error, Guard};
+use conclave_supervisor::PROOF_FILE;
 use conclave_wire::etcdserverpb::{RangeRequest, RangeResponse};
 use rustix::{
     fs::{FlockOperation, FsWord, Mode, OFlags, flock, fstatfs, open},
@@ -34,7 +35,7 @@ use tempfile::NamedTempFile;
 use tokio::time::{sleep, timeout};
 
 use super::{run_marker, session::Holder};
-use crate::{print::notice, supervisor::PROOF_FILE};
+use crate::print::notice;
 
 /// A file system that other machines share may not share its locks, so only this kind counts.
 const TMPFS_MAGIC: FsWord = 0x0102_1994;

@@ -4,13 +4,13 @@
 
 use std::{env, ffi::OsString, io, path::PathBuf, process::Command};
 
+use conclave_supervisor::{LAST_CALL, PROOF_FILE, UNDER_LOCK};
 use tokio::signal::unix::{self, SignalKind};
 
 use super::program;
 use crate::{
     cli::{self, Read, Service, ServiceInstance},
     failure::Failure,
-    supervisor::{LAST_CALL, PROOF_FILE, UNDER_LOCK},
 };
 
 /// The value of [`UNDER_LOCK`] if `--pass-quit` applies. The two commands must agree on the stop signals.

@@ -20,6 +20,7 @@ use std::{
     time::Duration,
 };
 
+use conclave_supervisor::{Event, Process, Running, Tree, Warning};
 use rustix::{
     fs::{Access, access},
     io::Errno,
@@ -35,7 +36,6 @@ use crate::{
     cli::Supervision,
     failure::{Failure, code},
     print::{quote, warn},
-    supervisor::{Event, Process, Running, Tree, Warning},
 };
 
 /// The program gets SIGTERM a tenth of the TTL before its lock can expire, and SIGKILL a thirtieth before. Under a

@@ -16,7 +16,6 @@ use crate::{
     cli::{CheckTarget, Probing},
     failure::Failure,
     print::{notice, warn},
-    supervisor,
 };
 
 /// The limits of the pause between the probes of a program that is starting.
@@ -163,7 +162,7 @@ fn choose_tls(spec: &mut ProbeSpec, name: Option<&str>) -> Result<(), Failure> {
 
 /// The command's own text is left out of the result, because every reader of the service may see that.
 async fn run_command(command: &[OsString], limit: Duration) -> (Health, String) {
-    let ended = supervisor::run_within(command, limit, |command| {
+    let ended = conclave_supervisor::run_within(command, limit, |command| {
         command.stdin(Stdio::null()).stdout(Stdio::null());
     });
     let reason = match ended.await.map(|status| status.map(program::check_status)) {

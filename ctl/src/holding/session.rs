@@ -7,6 +7,7 @@ use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
 use conclave_client::{Backoff, Error, Guard, KeyValue, SessionOptions, State, placement::Shard, queue::Claim};
+use conclave_supervisor::Stop;
 use conclave_wire::{etcdserverpb as pb, mvccpb};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -17,7 +18,6 @@ use crate::{
     invocation::Invocation,
     print::{display, library_log, notice, warn},
     server_error::ServerError,
-    supervisor::Stop,
 };
 
 /// The default of etcd's client.

@@ -22,6 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_state::state;
+use conclave_supervisor::Stop;
 use conclave_wire::etcdserverpb::{self as pb, kv_client::KvClient};
 
 use crate::{
@@ -29,7 +30,6 @@ use crate::{
     failure::Failure,
     invocation::Invocation,
     print::Progress,
-    supervisor::Stop,
 };
 
 pub(crate) use pacer::Pacer;

@@ -4,6 +4,7 @@ mod workload;
 
 use std::{collections::BTreeMap, time::Duration};
 
+use conclave_supervisor::Stop;
 use serde::Serialize;
 
 use self::workload::{BenchClient, Fill, Kind, Shared};
@@ -14,7 +15,6 @@ use crate::{
     invocation::Invocation,
     load::{self, Load, Pacer, Times},
     print::{Format, draw, emit},
-    supervisor::Stop,
 };
 
 /// Enough to saturate any cluster, while bounding this program's memory.

@@ -10,7 +10,6 @@ use crate::{
     failure::{Failure, code},
     holding::program::{cannot_run, check_executable, check_status},
     print::{duration, quote},
-    supervisor,
 };
 
 /// The watchdog counts whole milliseconds, so it may act this much before the deadline.
@@ -47,7 +46,7 @@ impl UserCommand {
         let words = self.words.clone();
         let deadline = Instant::now().checked_add(self.timeout).filter(|_| !self.timeout.is_zero());
         let output = spawn_blocking(move || {
-            supervisor::run_until(&words, deadline, |command| {
+            conclave_supervisor::run_until(&words, deadline, |command| {
                 command.stdin(input.map_or_else(Stdio::null, Stdio::from));
                 command.env("CONCLAVE_FOLLOW_REVISION", revision.to_string()).env_remove(SOCKET_VARIABLE);
             })

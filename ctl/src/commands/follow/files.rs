@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, io, sync::Arc};
 
 use bytes::Bytes;
+use conclave_supervisor::Stop;
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -16,7 +17,6 @@ use super::{
 use crate::{
     failure::{Failure, code},
     print::quote,
-    supervisor::Stop,
 };
 
 const BLOCKED: &str = "not every key's file is current, so no command runs; move away what blocks the skipped keys, or \

@@ -29,6 +29,7 @@ mod wanted;
 use std::future::pending;
 
 use bytes::Bytes;
+use conclave_supervisor::{Stop, keep_reaping_orphans};
 use tokio::time::{Instant, sleep_until};
 
 use crate::{
@@ -38,7 +39,6 @@ use crate::{
     failure::Failure,
     invocation::Invocation,
     print::{notices, quote, shell_word},
-    supervisor::{Stop, keep_reaping_orphans},
 };
 use command::UserCommand;
 use directory::{Directory, Settings};

@@ -14,6 +14,7 @@ use std::{
 use bytes::Bytes;
 use conclave_client::Guard;
 use conclave_net::systemd;
+use conclave_supervisor::Stop;
 use conclave_wire::etcdserverpb::RangeResponse;
 use tokio::time::timeout;
 
@@ -34,7 +35,6 @@ use crate::{
     },
     invocation::Invocation,
     print::{Printable, notice, quote},
-    supervisor::Stop,
 };
 
 const EXPIRED: &str = "session expired";

@@ -4,8 +4,9 @@
 //! Without a probe, nothing would show that the command only waits, so a script's `lock` fails at once.
 
 use conclave_client::Backoff;
+use conclave_supervisor::Stop;
 
-use crate::{cli::Lock, client::Deadline, failure::Failure, print::warn, supervisor::Stop};
+use crate::{cli::Lock, client::Deadline, failure::Failure, print::warn};
 
 /// Runs a step of the start of `lock`. With `--ready-url`, repeats it while the cluster is unavailable, until `deadline`
 /// or a signal. Each failure is logged, because a wrong address or certificate looks like an outage.

@@ -27,6 +27,7 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use conclave_client::{Backoff, Error};
 use conclave_state::znode::BUILT_IN;
+use conclave_supervisor::Stop;
 use conclave_wire::{
     conclave::admin::v1::{ZnodesRequest, admin_client::AdminClient},
     etcdserverpb::{RangeRequest, ResponseHeader},
@@ -39,7 +40,6 @@ use crate::{
     failure::{Failure, code},
     invocation::Invocation,
     print::{emit, quote, warn},
-    supervisor::Stop,
 };
 use copy::{Mirror, Selection, common_keys, has_keys};
 use destination::{Checkpoint, Destination};

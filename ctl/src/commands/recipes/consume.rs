@@ -11,6 +11,7 @@ use conclave_client::{
     store::MAX_BATCH,
     topic::{Batch, Record, Topic},
 };
+use conclave_supervisor::Stop;
 use rustix::fs::{FileType, fstat};
 use serde_json::json;
 
@@ -28,7 +29,6 @@ use crate::{
         session::{Holder, Holding},
     },
     print::{emit, warn},
-    supervisor::Stop,
 };
 
 pub(super) async fn run(

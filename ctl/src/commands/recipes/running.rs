@@ -19,6 +19,7 @@ use conclave_client::{
     Backoff, Error, Run, Schedule, Scheduler,
     queue::{Claim, Queue},
 };
+use conclave_supervisor::Stop;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::RecipeContext;
@@ -32,7 +33,6 @@ use crate::{
     },
     print::{notice, warn},
     server_error::ServerError,
-    supervisor::Stop,
 };
 
 /// A claim is extended this many times per visibility timeout, so that it survives a failed extension.

@@ -33,6 +33,7 @@ use std::{path::Path, time::Duration};
 
 use bytes::Bytes;
 use conclave_client::Keys;
+use conclave_supervisor::Stop;
 use conclave_wire::etcdserverpb::{RangeRequest, ResponseHeader, kv_client::KvClient};
 use tokio::{sync::Mutex, task::coop, time::timeout};
 
@@ -57,7 +58,6 @@ use crate::{
     pages::allow_long_reads,
     print::{Progress, quote, warn},
     server_error::{Kind, ServerError},
-    supervisor::Stop,
 };
 
 /// Follows each hint that replaces the user's revision, because `--yes` would then destroy more than they asked for.

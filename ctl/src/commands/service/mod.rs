@@ -15,6 +15,7 @@ mod serving;
 use std::{collections::BTreeMap, time::Duration};
 
 use conclave_client::{Client, DiscoveredInstance, Discovery, Error, Record};
+use conclave_supervisor::Stop;
 use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
 
@@ -25,7 +26,6 @@ use crate::{
     holding::{program_check::ProgramCheck, readiness::InstanceReadiness},
     invocation::Invocation,
     print::{Format, emit, escaped, escaped_json, library_log, warn},
-    supervisor::Stop,
 };
 
 const DEFAULT_WITHDRAW_AFTER: Duration = Duration::from_secs(10);

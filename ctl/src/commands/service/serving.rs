@@ -12,6 +12,7 @@ use std::{
 
 use conclave_client::{Client, Discovery};
 use conclave_net::systemd;
+use conclave_supervisor::{Event, Running, Stop};
 use reqwest::Url;
 use rustix::process::Signal;
 use tokio::{
@@ -26,7 +27,6 @@ use crate::{
     failure::Failure,
     holding::{nested, program, program_check::ProgramCheck, readiness::InstanceReadiness, systemd_watchdog},
     print::{notice, notices, warn},
-    supervisor::{Event, Running, Stop},
 };
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);

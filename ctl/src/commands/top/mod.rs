@@ -14,6 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use conclave_supervisor::Stop;
 use conclave_wire::etcdserverpb::{self as pb, lease_client::LeaseClient};
 use tokio::{sync::mpsc, time::MissedTickBehavior};
 
@@ -29,7 +30,6 @@ use crate::{
     failure::{Failure, code},
     invocation::Invocation,
     print::{Format, emit},
-    supervisor::Stop,
 };
 
 /// Maximum time that a hung member can delay a request.

@@ -9,6 +9,7 @@ use std::{
     thread,
 };
 
+use conclave_supervisor::keep_reaping_orphans;
 use tokio::sync::mpsc;
 
 use self::watcher::{WatchCommand, WatchOptions};
@@ -18,7 +19,6 @@ use crate::{
     failure::{Failure, code},
     invocation::Invocation,
     print::quote,
-    supervisor::keep_reaping_orphans,
     words,
 };
 

@@ -409,7 +409,7 @@ async fn run_event_command(command: &[OsString], revision: i64, event: &mvccpb::
     };
 
     let words = command.to_vec();
-    let run = move || crate::supervisor::run(&words, prepare).map(|output| output.status);
+    let run = move || conclave_supervisor::run(&words, prepare).map(|output| output.status);
     // Use a blocking thread, so that the runtime keeps serving the connection.
     let ended = tokio::task::spawn_blocking(run).await.expect("the task neither panics nor is aborted");
 

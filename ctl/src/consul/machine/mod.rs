@@ -35,6 +35,7 @@ use std::{
 };
 
 use conclave_consul::for_agents::SERVICE_MAINTENANCE;
+use conclave_supervisor::Stop;
 use futures::future::join;
 use rustix::process::Signal;
 use tokio::{
@@ -61,7 +62,6 @@ use super::{
 use crate::{
     failure::{Failure, code},
     print::{notices, warn},
-    supervisor::Stop,
 };
 
 /// Why an agent refuses a session or service that only its node's failure would end.

@@ -22,7 +22,7 @@ mod orphans;
 mod processes;
 mod running;
 mod signals;
-pub(crate) mod watchdog;
+pub mod watchdog;
 
 use std::{
     ffi::OsString,
@@ -36,15 +36,15 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use error::Error;
-pub(crate) use orphans::keep_reaping_orphans;
-pub(crate) use processes::Process;
-pub(crate) use running::{Event, Options, Running, Warning};
+pub use error::Error;
+pub use orphans::keep_reaping_orphans;
+pub use processes::Process;
+pub use running::{Event, Options, Running, Warning};
 use rustix::{
     fs::{MemfdFlags, memfd_create},
     process::{Pid, Signal, getpid, set_child_subreaper},
 };
-pub(crate) use signals::Stop;
+pub use signals::Stop;
 use tokio::{
     signal::unix::{self, SignalKind},
     time::Instant,
@@ -53,25 +53,25 @@ use watchdog::Report;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The variable by which `lock` tells `service register` that it is its program. No further process inherits it.
-pub(crate) const UNDER_LOCK: &str = "CONCLAVE_UNDER_LOCK";
+pub const UNDER_LOCK: &str = "CONCLAVE_UNDER_LOCK";
 /// The variable with the path of the lock's proof of death, if it has one. It reaches as far as [`UNDER_LOCK`].
-pub(crate) const PROOF_FILE: &str = "CONCLAVE_PROOF_FILE";
+pub const PROOF_FILE: &str = "CONCLAVE_PROOF_FILE";
 /// Passes a password file's path and earlier values, as JSON, to a `conclavectl` that this one runs.
 /// No other program gets it.
-pub(crate) const EARLIER_PASSWORDS: &str = "CONCLAVE_EARLIER_PASSWORDS";
+pub const EARLIER_PASSWORDS: &str = "CONCLAVE_EARLIER_PASSWORDS";
 /// Tells a nested command that its lock is about to kill it. A process that does not expect this signal ignores it.
-pub(crate) const LAST_CALL: Signal = Signal::URG;
+pub const LAST_CALL: Signal = Signal::URG;
 
 /// Runs a program that holds no lock, and blocks until it exits. `prepare` sets its environment, input and output.
 ///
 /// If this process ends first, the program and its descendants get SIGTERM and then SIGKILL. Processes that remain after
 /// the program has exited, such as a key agent or a restarted service, keep running.
-pub(crate) fn run(words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io::Result<Output> {
+pub fn run(words: &[OsString], prepare: impl FnOnce(&mut Command)) -> io::Result<Output> {
     run_until(words, /* deadline */ None, prepare)
 }
 
 /// Like [`run`], but also ends the program and its descendants at `deadline`. The status is then that of SIGKILL.
-pub(crate) fn run_until(
+pub fn run_until(
     words: &[OsString],
     deadline: Option<Instant>,
     prepare: impl FnOnce(&mut Command),
@@ -91,7 +91,7 @@ pub(crate) fn run_until(
 
 /// Runs a program beside a [`Tree`]. Returns `None` if it has not exited within `limit`. Whatever remains of it is killed
 /// then, even if this future has been dropped.
-pub(crate) async fn run_within(
+pub async fn run_within(
     words: &[OsString],
     limit: Duration,
     prepare: impl FnOnce(&mut Command),
@@ -148,7 +148,7 @@ fn exit_status(watchdog: ExitStatus, report: &File) -> io::Result<ExitStatus> {
 }
 
 /// A running program and all its descendants.
-pub(crate) struct Tree {
+pub struct Tree {
     watchdog: Child,
     report: File,
     child_exited: unix::Signal,
@@ -160,7 +160,7 @@ impl Tree {
     /// Starts `words` as a command line. `prepare` sets its environment and input.
     ///
     /// The watchdog kills the tree at `deadline`, even if this process is paused.
-    pub(crate) fn spawn(
+    pub fn spawn(
         words: &[OsString],
         deadline: Option<Instant>,
         prepare: impl FnOnce(&mut Command),
@@ -173,7 +173,7 @@ impl Tree {
     }
 
     /// Waits until a signal can reach the program, or until it has failed to start.
-    pub(crate) async fn started(&mut self) {
+    pub async fn started(&mut self) {
         while self.report().is_none() && matches!(self.watchdog.try_wait(), Ok(None)) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -204,18 +204,18 @@ impl Tree {
     }
 
     /// Replaces the deadline that was given to [`Tree::spawn`] with a later one.
-    pub(crate) fn postpone_deadline(&self, deadline: Instant) {
+    pub fn postpone_deadline(&self, deadline: Instant) {
         // If the write fails, the earlier deadline stays, which is safe.
         let _ = deadline::write(&self.report, deadline);
     }
 
     /// Whether the watchdog has ended the tree because its deadline passed.
-    pub(crate) fn has_timed_out(&self) -> bool {
+    pub fn has_timed_out(&self) -> bool {
         self.report() == Some(Report::TimedOut)
     }
 
     /// Waits until the tree is empty and returns the program's exit status. Cancel safe.
-    pub(crate) async fn wait(&mut self) -> io::Result<ExitStatus> {
+    pub async fn wait(&mut self) -> io::Result<ExitStatus> {
         let watchdog = loop {
             match self.watchdog.try_wait()? {
                 Some(status) => break status,
@@ -230,7 +230,7 @@ impl Tree {
     }
 
     /// Like [`Self::wait`], but does not wait for the processes that the program leaves behind.
-    pub(crate) async fn wait_for_program(&mut self) -> io::Result<ExitStatus> {
+    pub async fn wait_for_program(&mut self) -> io::Result<ExitStatus> {
         loop {
             if let Some(Report::Outlived(status, _)) = self.report() {
                 return Ok(ExitStatus::from_raw(status));
@@ -243,7 +243,7 @@ impl Tree {
 
     /// Sends a signal to every process of the tree. A nested command gets only SIGKILL, because it would repeat any other
     /// signal for its own program.
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         let watchdog = Pid::from_child(&self.watchdog);
         if signal == Signal::KILL {
             return descendants::kill(watchdog);
@@ -266,7 +266,7 @@ impl Tree {
     }
 
     /// Kills the tree and waits until it is empty.
-    pub(crate) async fn kill(&mut self) -> io::Result<ExitStatus> {
+    pub async fn kill(&mut self) -> io::Result<ExitStatus> {
         // A process can fork between being listed and being killed.
         while self.watchdog.try_wait()?.is_none() {
             self.signal(Signal::KILL);

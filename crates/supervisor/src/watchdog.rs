@@ -15,7 +15,7 @@ use rustix::{
 };
 use tokio::signal::unix::{self, SignalKind};
 
-use super::{
+use crate::{
     Error, POLL_INTERVAL, Stop,
     deadline::{self, MAX_TIMER},
     descendants,
@@ -25,7 +25,7 @@ use super::{
 
 /// The first argument of a watchdog. The mode, the parent's ID, the parent's descriptor of the report file and the
 /// command line follow.
-pub(crate) const FLAG: &str = "--internal-watchdog";
+pub const FLAG: &str = "--internal-watchdog";
 /// The mode in which the watchdog exits with its last descendant.
 pub(super) const WAIT_FOR_TREE: &str = "tree";
 /// The mode in which it exits with the program.
@@ -97,7 +97,7 @@ impl Report {
 }
 
 /// Runs the watchdog. `args` are the arguments after [`FLAG`].
-pub(crate) async fn run(args: &[OsString]) -> Result<(), Error> {
+pub async fn run(args: &[OsString]) -> Result<(), Error> {
     // Catch the terminating signals and ignore them. The parent decides what a signal means.
     let _signals = Stop::new()?;
     watch(args).await.map_err(Error::Watchdog)

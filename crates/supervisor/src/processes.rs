@@ -13,9 +13,9 @@ use rustix::{
 
 /// Fields of `/proc/PID/stat`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Process {
-    pub(crate) pid: i32,
-    pub(crate) name: String,
+pub struct Process {
+    pub pid: i32,
+    pub name: String,
     pub(super) parent: i32,
     pub(super) group: i32,
     pub(super) session: i32,

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use signal_hook::iterator::{SignalsInfo, exfiltrator::WithRawSiginfo};
 use tokio::signal::unix::{self, SignalKind};
 
-use super::{Error, processes::has_terminal};
+use crate::{Error, processes::has_terminal};
 
 /// The signals that `Stop` receives besides SIGINT and SIGTERM, unless they are ignored at start, as SIGHUP is under
 /// `nohup`. A fatal signal that is not listed still ends the process at once.
@@ -25,7 +25,7 @@ const OTHERS: [Signal; 10] = [
 
 /// Receives terminating signals. Once a `Stop` has been created, those signals no longer end the process. If there are
 /// several, each receives every signal.
-pub(crate) struct Stop {
+pub struct Stop {
     streams: Vec<(Signal, unix::Signal)>,
     has_program: bool,
     had_terminal: bool,
@@ -34,13 +34,13 @@ pub(crate) struct Stop {
 
 impl Stop {
     /// For a command that every signal stops.
-    pub(crate) fn new() -> Result<Self, Error> {
+    pub fn new() -> Result<Self, Error> {
         Self::for_command(/* has_program */ false)
     }
 
     /// A command with a program is stopped only by the signals that stop a program. A reload or a log rotation is often
     /// sent to every machine, and must not end the commands that stand by.
-    pub(crate) fn for_command(has_program: bool) -> Result<Self, Error> {
+    pub fn for_command(has_program: bool) -> Result<Self, Error> {
         let mut stop = Self { streams: Vec::new(), has_program, had_terminal: has_terminal(), passes_quit: false };
         stop.receive(&[Signal::INT, Signal::TERM])?;
         stop.receive(&without_ignored(&OTHERS))?;
@@ -51,12 +51,12 @@ impl Stop {
     }
 
     /// Returns another receiver of the signals that arrive from now on.
-    pub(crate) fn subscribe(&self) -> Result<Self, Error> {
+    pub fn subscribe(&self) -> Result<Self, Error> {
         Ok(Self::for_command(self.has_program)?.passing_quit(self.passes_quit))
     }
 
     /// Sets whether SIGQUIT is an ordinary signal for the program. A JVM answers it with a thread dump, and continues.
-    pub(crate) fn passing_quit(self, passes_quit: bool) -> Self {
+    pub fn passing_quit(self, passes_quit: bool) -> Self {
         Self { passes_quit, ..self }
     }
 
@@ -68,7 +68,7 @@ impl Stop {
     /// Also receives the signals that were ignored at start. A server under `nohup` may still handle SIGHUP.
     ///
     /// Call this after the last program has been started, because a later one would not inherit that they are ignored.
-    pub(crate) fn receive_ignored(&mut self) -> Result<(), Error> {
+    pub fn receive_ignored(&mut self) -> Result<(), Error> {
         self.receive(&OTHERS)
     }
 
@@ -82,7 +82,7 @@ impl Stop {
         Ok(())
     }
 
-    pub(crate) async fn next(&mut self) -> Signal {
+    pub async fn next(&mut self) -> Signal {
         poll_fn(|cx| {
             let received =
                 self.streams.iter_mut().find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
@@ -92,7 +92,7 @@ impl Stop {
     }
 
     /// Waits for a signal that stops the command, and discards the others.
-    pub(crate) async fn next_request(&mut self) -> Signal {
+    pub async fn next_request(&mut self) -> Signal {
         loop {
             let signal = self.next().await;
             let has_terminal_closed = signal == Signal::HUP && self.had_terminal && !has_terminal();
@@ -102,7 +102,7 @@ impl Stop {
         }
     }
 
-    pub(crate) async fn requested(&mut self) {
+    pub async fn requested(&mut self) {
         self.next_request().await;
     }
 }

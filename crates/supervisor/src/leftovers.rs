@@ -5,7 +5,7 @@
 
 use rustix::process::getpid;
 
-use super::{
+use crate::{
     descendants,
     processes::{PipeEnd, Process},
 };

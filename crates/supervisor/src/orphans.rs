@@ -8,7 +8,7 @@ use std::{
 use rustix::process::{Pid, WaitOptions, getpid, waitpid};
 use tokio::signal::unix::{self, SignalKind};
 
-use super::descendants;
+use crate::descendants;
 
 /// Returns the children whose exit status a thread is waiting for. They are not reaped here.
 pub(super) fn awaited_children() -> MutexGuard<'static, Vec<Pid>> {
@@ -28,9 +28,9 @@ pub(super) fn reap(watchdog: Option<Pid>) {
     }
 }
 
-/// Reaps each orphan from now on, when it exits. Only for a command without a [`Tree`](super::Tree), whose watchdog this
+/// Reaps each orphan from now on, when it exits. Only for a command without a [`Tree`](crate::Tree), whose watchdog this
 /// would reap too.
-pub(crate) fn keep_reaping_orphans() -> io::Result<()> {
+pub fn keep_reaping_orphans() -> io::Result<()> {
     if getpid().is_init() {
         let mut child_exited = unix::signal(SignalKind::child())?;
         tokio::spawn(async move {

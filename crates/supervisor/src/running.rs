@@ -18,7 +18,7 @@ use std::{
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use super::{
+use crate::{
     LAST_CALL, Stop, Tree,
     leftovers::{Leftovers, is_helper, without_ssh_proxies},
     processes::{Process, send_signal},
@@ -37,24 +37,24 @@ const MIN_NESTED_WARNING: Duration = Duration::from_millis(500);
 
 /// How a program is stopped, and what counts as its work.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Options {
+pub struct Options {
     /// The time from a request to stop until SIGKILL. Zero means no limit.
-    pub(crate) kill_after: Duration,
+    pub kill_after: Duration,
     /// Whether even helpers count as work, and even after the program has failed.
-    pub(crate) wait_for_daemons: bool,
+    pub wait_for_daemons: bool,
     /// Whether daemons do not count as work.
-    pub(crate) leave_daemons: bool,
+    pub leave_daemons: bool,
     /// The time after which the program is stopped.
-    pub(crate) time_limit: Option<Duration>,
+    pub time_limit: Option<Duration>,
     /// Whether the program is `conclavectl` again, which passes signals on to a program of its own.
-    pub(crate) is_nested: bool,
+    pub is_nested: bool,
     /// The part of `kill_after` that was added for a nested command's drain.
-    pub(crate) nested_drain: Duration,
+    pub nested_drain: Duration,
 }
 
 /// Something that the user should know about a run.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Warning {
+pub enum Warning {
     TimeLimitReached,
     /// The program has not stopped within [`Options::kill_after`].
     Killed,
@@ -67,7 +67,7 @@ pub(crate) enum Warning {
     HelperLeft,
 }
 
-pub(crate) enum Event {
+pub enum Event {
     /// A signal that asks the program to stop. The caller passes it to [`Running::forward`].
     StopSignal(Signal),
     /// The run is over.
@@ -75,8 +75,8 @@ pub(crate) enum Event {
 }
 
 /// One run of a program.
-pub(crate) struct Running {
-    pub(crate) tree: Tree,
+pub struct Running {
+    pub tree: Tree,
     warn: Box<dyn Fn(Warning, Option<Process>)>,
     options: Options,
     terminal: Terminal,
@@ -97,7 +97,7 @@ pub(crate) struct Running {
 
 impl Running {
     /// `warn` gets each warning, with an example of the processes that it is about.
-    pub(crate) fn new(
+    pub fn new(
         mut tree: Tree,
         options: Options,
         warn: impl Fn(Warning, Option<Process>) + 'static,
@@ -120,19 +120,19 @@ impl Running {
     }
 
     /// Whether the program, or what it left behind, is being stopped.
-    pub(crate) fn is_stopping(&self) -> bool {
+    pub fn is_stopping(&self) -> bool {
         self.is_stopping
     }
 
     /// If the program has exited with an error, makes the next steps stop what it left behind.
-    pub(crate) fn stop_if_failed(&mut self) {
+    pub fn stop_if_failed(&mut self) {
         if let Some(Report::Outlived(status, _)) = self.tree.report() {
             self.is_stopping |= !ExitStatus::from_raw(status).success();
         }
     }
 
     /// Asks a program that has failed its health check to stop. The next steps kill it if it does not.
-    pub(crate) fn stop_unhealthy(&mut self) {
+    pub fn stop_unhealthy(&mut self) {
         if self.options.kill_after.is_zero() || self.options.kill_after > UNHEALTHY_KILL_AFTER {
             self.options.kill_after = UNHEALTHY_KILL_AFTER;
             self.options.nested_drain = Duration::ZERO;
@@ -156,7 +156,7 @@ impl Running {
     }
 
     /// Supervises the program until the next event, or for a moment. Call it in a loop. Cancel safe.
-    pub(crate) async fn step(&mut self, signals: &mut Stop) -> Option<Event> {
+    pub async fn step(&mut self, signals: &mut Stop) -> Option<Event> {
         let report = self.tree.report();
         if let Some(Report::Outlived(status, leftovers)) = report {
             let status = ExitStatus::from_raw(status);
@@ -191,7 +191,7 @@ impl Running {
     }
 
     /// Passes a request to stop on to the program.
-    pub(crate) fn forward(&mut self, signal: Signal) {
+    pub fn forward(&mut self, signal: Signal) {
         self.deliver(signal, /* asks_to_stop */ true);
     }
 
@@ -275,7 +275,7 @@ impl Running {
     }
 
     /// A shell does not pass a signal on to its foreground command, and runs its trap only after that has ended.
-    pub(crate) fn ask_all_to_stop(&mut self) {
+    pub fn ask_all_to_stop(&mut self) {
         if mem::replace(&mut self.has_asked_all, true) {
             return;
         }

@@ -3,7 +3,7 @@
 use std::io;
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     #[error("cannot listen for signals: {0}")]
     Signals(io::Error),
     #[error("cannot supervise the program: {0}")]

@@ -19,7 +19,7 @@ use std::{
 use nix::unistd::getsid;
 use rustix::process::{Pid, Signal, getpid};
 
-use super::processes::{Process, reap, send_signal};
+use crate::processes::{Process, reap, send_signal};
 
 /// How often a walk reads the root's children. A process that exits during the walk leaves its own children to the root.
 const MAX_ROOT_READS: usize = 4;
@@ -69,7 +69,7 @@ pub(super) fn kill(root: Pid) {
 pub(super) async fn kill_all() {
     while reap(|_, _| {}) {
         kill(getpid());
-        tokio::time::sleep(super::POLL_INTERVAL).await;
+        tokio::time::sleep(crate::POLL_INTERVAL).await;
     }
 }
 
