@@ -22,7 +22,11 @@ mod orphans;
 mod processes;
 mod running;
 mod signals;
+pub mod times;
 pub mod watchdog;
+
+#[cfg(test)]
+mod tests;
 
 use std::{
     ffi::OsString,

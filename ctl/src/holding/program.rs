@@ -17,10 +17,12 @@ use std::{
     path::PathBuf,
     pin::pin,
     process::{Command, ExitStatus},
-    time::Duration,
 };
 
-use conclave_supervisor::{Event, Process, Running, Tree, Warning};
+use conclave_supervisor::{
+    Event, Process, Running, Tree, Warning,
+    times::{Escalation, is_too_late_for_sigterm},
+};
 use rustix::{
     fs::{Access, access},
     io::Errno,
@@ -37,13 +39,6 @@ use crate::{
     failure::{Failure, code},
     print::{quote, warn},
 };
-
-/// The program gets SIGTERM a tenth of the TTL before its lock can expire, and SIGKILL a thirtieth before. Under a
-/// CPU limit, the process that sends the signal can wait some tenths of a second for its turn.
-pub(crate) const SIGTERM_TTL_DIVISOR: u32 = 10;
-const SIGKILL_TTL_DIVISOR: u32 = 30;
-/// However short the TTL, a SIGTERM that is this late is no sign of a CPU limit.
-const ORDINARY_DELAY: Duration = Duration::from_millis(300);
 
 /// Fails if the program is missing or not executable, so that a worker finds out before it uses up a job or a run.
 pub(crate) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {
@@ -101,7 +96,7 @@ pub(crate) async fn supervise(
     tokio::select! {
         biased;
         signal = holder.stop.next_request() => return Ok(ExitStatus::from_raw(signal.as_raw())),
-        () = holder.current.at_risk(holding, SIGTERM_TTL_DIVISOR) => return Err(unprotected(&argv[options.named_word..], "not started")),
+        () = holder.current.at_risk(holding, Escalation::Term) => return Err(unprotected(&argv[options.named_word..], "not started")),
         () = marker.acquire() => {}
     }
 
@@ -158,7 +153,7 @@ async fn run(
     check_failed: impl Future<Output = String>,
 ) -> Result<ExitStatus, Failure> {
     let session = &holder.current;
-    let deadline = || session.at_risk_from(holding, SIGKILL_TTL_DIVISOR);
+    let deadline = || session.at_risk_from(holding, Escalation::Kill);
     let mut running = start(argv, options, Some(deadline()), |command| {
         if is_conclavectl(argv) {
             holder.config.pass_earlier_passwords_to(command);
@@ -172,7 +167,7 @@ async fn run(
 
     // From here on, messages name the user's program, and not a nested command.
     let argv = &argv[options.named_word..];
-    let mut at_risk = pin!(session.at_risk(holding, SIGTERM_TTL_DIVISOR));
+    let mut at_risk = pin!(session.at_risk(holding, Escalation::Term));
     let mut check_failed = pin!(check_failed);
     let mut is_unhealthy = false;
     let ended = loop {
@@ -217,20 +212,16 @@ async fn stop_before_expiry(
     holding: &Holding<'_>,
     argv: &[OsString],
 ) -> Failure {
-    tree.postpone_deadline(session.at_risk_from(holding, SIGKILL_TTL_DIVISOR));
+    tree.postpone_deadline(session.at_risk_from(holding, Escalation::Kill));
 
-    // If this process had to wait for the CPU, its next turn will be as late. When that would put SIGKILL after the
-    // expiry, the program is killed in this turn.
-    let warning_time = session.ttl / SIGTERM_TTL_DIVISOR;
-    let delay = warning_time.saturating_sub(session.protected_for());
-    let is_late = delay > ORDINARY_DELAY.max(session.ttl / SIGKILL_TTL_DIVISOR);
+    let is_late = is_too_late_for_sigterm(session.ttl, session.protected_for());
     let has_ended = !is_late && {
         tree.signal(Signal::TERM);
         tokio::select! {
             _ = tree.wait() => true,
-            () = session.at_risk(holding, SIGKILL_TTL_DIVISOR) => false,
+            () = session.at_risk(holding, Escalation::Kill) => false,
             // The session may recover, but the decision to stop stands.
-            () = sleep(warning_time) => false,
+            () = sleep(Escalation::Term.lead_time(session.ttl)) => false,
         }
     };
     match tree.kill().await {
@@ -270,28 +261,5 @@ pub(crate) fn exit_like(status: ExitStatus) -> Result<(), Failure> {
         // script after Ctrl-C only if the command died of it.
         Some(signal @ (Signal::TERM | Signal::INT)) => Err(Failure::signalled(signal.as_raw())),
         _ => check_status(status),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{super::session::session_options, *};
-
-    #[test]
-    fn the_default_times_leave_a_second_between_two_programs() {
-        let ttl = Duration::from_secs(10);
-        let options = session_options(ttl);
-        assert!(ttl / SIGKILL_TTL_DIVISOR + options.delay >= Duration::from_secs(1));
-        assert!(options.grace + options.delay < Duration::from_secs(6));
-        assert_eq!(options.ttl + options.delay, ttl);
-    }
-
-    #[test]
-    fn a_program_outlasts_a_silence_of_a_third_of_the_ttl() {
-        for ttl in (1..=600).map(Duration::from_secs) {
-            let options = session_options(ttl);
-            let heartbeat_interval = (options.grace / 10).max(Duration::from_millis(200));
-            assert!(ttl / 3 + heartbeat_interval + ttl / SIGTERM_TTL_DIVISOR < options.grace, "{ttl:?}");
-        }
     }
 }

@@ -13,19 +13,16 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use conclave_client::{Client, Error, Session, SessionOptions, State};
+use conclave_client::{Client, Error, Session, State};
+use conclave_supervisor::times::{MAX_MARKER_WAIT, SessionTimes, marker_abandoned_after, marker_ttl};
 use ring::digest::{SHA256, digest};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::session::session_options;
 use crate::{client::Config, print::warn};
 
-/// Limits the wait for a holder that is dead or unreachable, which is the usual reason to force a release.
-const MAX_WAIT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The least TTL that a member accepts for a stream.
-const MIN_STREAM_TTL: Duration = Duration::from_secs(1);
 /// Distinguishes markers in `lease list`.
 const ID_PREFIX: i64 = 0x7fff << 48;
 
@@ -34,7 +31,7 @@ pub(super) struct RunMarker {
     config: Config,
     id: i64,
     ttl: Duration,
-    session: SessionOptions,
+    session: SessionTimes,
     is_owned: bool,
     stream: Option<Session>,
     /// False once it is known that the marker can have no stream.
@@ -47,43 +44,21 @@ pub(super) fn lease_id(name: &[u8]) -> i64 {
     ID_PREFIX | digest(&SHA256, name).as_ref()[..6].iter().fold(0, |hash, byte| hash << 8 | i64::from(*byte))
 }
 
-/// Returns how long a marker with this TTL may go without a renewal before another command revokes it.
-///
-/// The time should be the TTL of the owner's session, but at most [`MAX_WAIT`]. A waiting command sees only the
-/// marker's TTL, so this reverses the calculation in `RunMarker::new`. A session of 4 s has a marker of 8 s, which is
-/// abandoned after 4 s. A session of 60 s has a marker of 70 s, which is abandoned after 10 s.
-fn abandoned_after(ttl: Duration) -> Duration {
-    (ttl / 2).min(MAX_WAIT)
-}
-
-/// Returns the times of a stream that leaves a marker abandoned when `session` ends, or `None` if it is abandoned sooner
-/// anyway. `ttl` is the marker's granted TTL.
-fn stream_options(session: SessionOptions, ttl: Duration) -> Option<SessionOptions> {
-    // A waiting command, also of an older release, revokes a marker that has fewer whole seconds left than this. The
-    // lease must have them left until the session ends, or a forced release would not wait for the program.
-    let reserve = Duration::from_secs_f64(ttl.saturating_sub(abandoned_after(ttl)).as_secs_f64().ceil());
-    let delay = reserve + session.delay;
-    let ttl = ttl.saturating_sub(delay);
-    (session.grace <= ttl).then_some(SessionOptions { ttl: ttl.max(MIN_STREAM_TTL), grace: session.grace, delay })
-}
-
 impl RunMarker {
     pub(super) fn new(client: &Client, config: &Config, name: &[u8], session_ttl: Duration) -> Self {
-        // The marker outlasts the session, so that `lease list`, which sorts by expiry, shows the session first.
-        let ttl = session_ttl + session_ttl.min(MAX_WAIT);
         Self {
             client: client.clone(),
             config: config.clone(),
             id: lease_id(name),
-            ttl,
-            session: session_options(session_ttl),
+            ttl: marker_ttl(session_ttl),
+            session: SessionTimes::for_ttl(session_ttl),
             is_owned: false,
             stream: None,
             may_attach: true,
         }
     }
 
-    /// Waits for the previous program to end, for at most [`MAX_WAIT`].
+    /// Waits for the previous program to end, for at most [`MAX_MARKER_WAIT`].
     pub(super) async fn acquire(&mut self) {
         let wait = async {
             loop {
@@ -99,14 +74,14 @@ impl RunMarker {
                 }
             }
         };
-        if timeout(MAX_WAIT, wait).await.is_err() {
+        if timeout(MAX_MARKER_WAIT, wait).await.is_err() {
             warn(format_args!("the previous holder has not confirmed that its program ended; starting anyway"));
         }
     }
 
     /// Renews the marker. Errors are ignored, because the session alone decides when the program must stop.
     pub(super) async fn keep(&mut self) -> Infallible {
-        let interval = abandoned_after(self.ttl) / 5;
+        let interval = marker_abandoned_after(self.ttl) / 5;
         loop {
             // A slow attempt must not delay the renewals.
             let _ = tokio::join!(timeout(interval, self.attach()), sleep(interval));
@@ -129,11 +104,11 @@ impl RunMarker {
 
         // A cluster with a long election timeout grants more than the requested TTL.
         let Ok(granted) = self.client.renew_lease(self.id).await else { return };
-        let Some(options) = stream_options(self.session, granted) else {
+        let Some(times) = self.session.for_marker(granted) else {
             self.may_attach = false;
             return;
         };
-        match Session::attach(&self.client, self.id, options).await {
+        match Session::attach(&self.client, self.id, session_options(times)).await {
             Ok(stream) => self.stream = Some(stream),
             Err(Error::Refused { .. }) => self.may_attach = false,
             Err(_) => {}
@@ -167,7 +142,7 @@ impl RunMarker {
         // Each renewal resets the remaining time to the granted TTL, so their difference is the time since then.
         let Some((remaining, granted)) = self.client.lease_times(self.id).await? else { return Ok(()) };
         let since_renewal = granted.saturating_sub(remaining);
-        if since_renewal > abandoned_after(granted) {
+        if since_renewal > marker_abandoned_after(granted) {
             self.client.revoke_lease(self.id).await?;
             self.is_owned = self.client.grant_lease_with_id(self.id, self.ttl).await?;
         }
@@ -180,26 +155,5 @@ impl RunMarker {
             let _ = timeout(RELEASE_TIMEOUT, self.client.revoke_lease(self.id)).await;
             (self.is_owned, self.stream) = (false, None);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_marker_counts_as_abandoned_exactly_when_the_lock_delay_has_passed() {
-        for (session_s, marker_s) in [(1, 2), (1, 3), (4, 8), (10, 20), (16, 26)] {
-            let session = session_options(Duration::from_secs(session_s));
-            let granted = Duration::from_secs(marker_s);
-            let stream = stream_options(session, granted).expect("a stream shortens the wait");
-            let is_abandoned =
-                |left: Duration| granted.saturating_sub(Duration::from_secs(left.as_secs())) > abandoned_after(granted);
-
-            let left = stream.delay.saturating_sub(session.delay);
-            assert!(!is_abandoned(left) && is_abandoned(left.saturating_sub(Duration::from_millis(1))), "{session_s}");
-            assert!(stream.grace == session.grace && stream.grace <= stream.ttl, "{session_s}");
-        }
-        assert!(stream_options(session_options(Duration::from_secs(60)), Duration::from_secs(70)).is_none());
     }
 }

@@ -7,11 +7,14 @@ use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
 use conclave_client::{Backoff, Error, Guard, KeyValue, SessionOptions, State, placement::Shard, queue::Claim};
-use conclave_supervisor::Stop;
+use conclave_supervisor::{
+    Stop,
+    times::{Escalation, MAX_TTL, SessionTimes},
+};
 use conclave_wire::{etcdserverpb as pb, mvccpb};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{program::SIGTERM_TTL_DIVISOR, readiness::Readiness};
+use super::readiness::Readiness;
 use crate::{
     client::{Config, Deadline},
     failure::{Failure, code},
@@ -22,17 +25,6 @@ use crate::{
 
 /// The default of etcd's client.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
-/// The server's limit.
-const MAX_TTL: Duration = Duration::from_secs(24 * 3_600);
-/// The grace period with the usual TTL of 10 s. A program gets SIGTERM after 3.6 s of silence at the earliest, so it
-/// outlasts an outage of a third of the TTL and the next dial. With the lock delay, a takeover needs less than 6 s.
-const USUAL_GRACE: Duration = Duration::from_millis(5_100);
-/// A longer grace period is this much shorter than two thirds of the TTL.
-const GRACE_REDUCTION: Duration = Duration::from_millis(1_600);
-/// With the usual TTL, SIGKILL comes a third of a second early. This completes the second before the next program.
-const MAX_LOCK_DELAY: Duration = Duration::from_millis(700);
-/// A shorter TTL has a shorter delay.
-const LOCK_DELAY_PERCENT: u32 = 7;
 /// Delay before a waiter reports the key that blocks it.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// The number of keys in a lock's queue that `explain_wait` reads, to find any that is not a lock key.
@@ -65,23 +57,15 @@ pub(crate) enum Holding<'a> {
     Shard(&'a Shard),
 }
 
-/// Returns the times of the session for `--ttl`.
-pub(crate) fn session_options(ttl: Duration) -> SessionOptions {
-    // `grace` is how long after a heartbeat this process may rely on the session. A member does not renew the lease
-    // for every heartbeat, so it can promise only two thirds of the TTL. A short TTL needs all of that for an election.
-    let longest_grace = ttl * 2 / 3;
-    let grace = longest_grace.saturating_sub(GRACE_REDUCTION).max(USUAL_GRACE).min(longest_grace);
-    let delay = MAX_LOCK_DELAY.min(ttl * LOCK_DELAY_PERCENT / 100);
-
-    // The lease lasts for the session's TTL and the delay. The two add up to `--ttl` if the grace period allows it.
-    let includes_delay = grace * 3 / 2 + delay <= ttl;
-    SessionOptions { ttl: if includes_delay { ttl.saturating_sub(delay) } else { ttl }, grace, delay }
+pub(super) fn session_options(SessionTimes { ttl, grace, delay }: SessionTimes) -> SessionOptions {
+    SessionOptions { ttl, grace, delay }
 }
 
 impl OpenSession {
     async fn begin(config: &Config, client: conclave_client::Client, ttl: Duration) -> Result<Self, Failure> {
         // A command gives up its locks once it is unprotected, so a longer session would only delay the next holder.
-        let session = conclave_client::Session::begin_ending_with_promise(&client, session_options(ttl)).await?;
+        let options = session_options(SessionTimes::for_ttl(ttl));
+        let session = conclave_client::Session::begin_ending_with_promise(&client, options).await?;
         Ok(Self { client, session, ttl, config: config.clone() })
     }
 
@@ -113,32 +97,29 @@ impl OpenSession {
         Err(failure)
     }
 
-    /// Completes when `holding` is lost, or could expire soon.
-    ///
-    /// "Soon" is the TTL divided by `ttl_divisor`. With a TTL of 10 s and a divisor of 10, this completes once the
-    /// session is protected for only 1 s more. The same fraction applies to a job's visibility timeout.
-    pub(crate) async fn at_risk(&self, holding: &Holding<'_>, ttl_divisor: u32) {
+    /// Completes when `holding` is lost, or could expire so soon that its program must get `signal`.
+    pub(crate) async fn at_risk(&self, holding: &Holding<'_>, signal: Escalation) {
         let holding_lost = async {
             match holding {
                 Holding::Lock(guard) => guard.lost().await,
-                Holding::Job(claim, visibility) => claim.unprotected_within(*visibility / ttl_divisor).await,
+                Holding::Job(claim, visibility) => claim.unprotected_within(signal.lead_time(*visibility)).await,
                 Holding::Shard(shard) => shard.unprotected().await,
             }
         };
         tokio::select! {
-            () = self.session.unprotected_within(self.ttl / ttl_divisor) => {}
+            () = self.session.unprotected_within(signal.lead_time(self.ttl)) => {}
             () = holding_lost => {}
         }
     }
 
     /// Returns the time at which [`Self::at_risk`] completes if nothing is renewed or deleted before then.
-    pub(crate) fn at_risk_from(&self, holding: &Holding<'_>, ttl_divisor: u32) -> Instant {
+    pub(crate) fn at_risk_from(&self, holding: &Holding<'_>, signal: Escalation) -> Instant {
         let now = Instant::now();
         let session_left = self.session.protected_until().saturating_duration_since(now);
-        let mut left = session_left.saturating_sub(self.ttl / ttl_divisor);
+        let mut left = signal.due_in(self.ttl, session_left);
         if let Holding::Job(claim, visibility) = holding {
             let claim_left = Duration::from_millis(claim.remaining_ms());
-            left = left.min(claim_left.saturating_sub(*visibility / ttl_divisor));
+            left = left.min(signal.due_in(*visibility, claim_left));
         }
         now + left
     }
@@ -150,7 +131,7 @@ impl OpenSession {
     /// Waits until the session is not close to expiry. Just after an outage, little protected time may be left, and a
     /// program that started then would get SIGTERM at once.
     async fn wait_until_protected(&self) {
-        while self.session.state() != State::Alive || self.protected_for() <= self.ttl / SIGTERM_TTL_DIVISOR {
+        while self.session.state() != State::Alive || self.protected_for() <= Escalation::Term.lead_time(self.ttl) {
             sleep(PROTECTION_POLL_INTERVAL).await;
         }
     }

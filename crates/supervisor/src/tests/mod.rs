@@ -1,0 +1,4 @@
+//! Tests of the pure rules, in virtual time. Those with real processes are in `tests/tests/single/supervisor`.
+
+mod takeover;
+mod times;
