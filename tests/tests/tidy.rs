@@ -12,8 +12,13 @@ use std::{
 use conclave_tests::process::root;
 
 /// Deterministic code, which uses no clock, randomness, thread or async runtime.
-const CORE: &[&str] =
-    &["crates/storage/src/engine/", "crates/state/src/", "crates/supervisor/src/times.rs", "operator/src/plan/"];
+const CORE: &[&str] = &[
+    "crates/storage/src/engine/",
+    "crates/state/src/",
+    "crates/supervisor/src/rules.rs",
+    "crates/supervisor/src/times.rs",
+    "operator/src/plan/",
+];
 /// The memory budget is local to a member, and never affects the replicated state.
 const NOT_CORE: &str = "crates/state/src/memory/";
 const NOT_IN_CORE: &[&str] =

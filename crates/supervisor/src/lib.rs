@@ -10,9 +10,12 @@
 //! In a terminal, the program stays in the process group of `conclavectl`, so that it can read from the terminal.
 //!
 //! - [`Tree`] runs a program under a lock or registration. The watchdog exits only when the tree is empty, and if the
-//!   watchdog dies, `conclavectl` kills the tree. [`Running`] adds the rules for signals and daemons.
+//!   watchdog dies, `conclavectl` kills the tree. [`Running`] adds signals and daemons.
 //! - [`run_within`] runs a health check's command, and leaves nothing of it behind.
 //! - [`run`] runs every other program. The watchdog exits with the program, which may leave daemons behind.
+//!
+//! The decisions are pure, and tested in virtual time: [`times`] says when a program must stop, and `rules` which
+//! process gets which signal. The caller prints the warnings, and passes [`watchdog::FLAG`] on to [`watchdog::run`].
 
 mod deadline;
 mod descendants;
@@ -20,6 +23,7 @@ mod error;
 mod leftovers;
 mod orphans;
 mod processes;
+mod rules;
 mod running;
 mod signals;
 pub mod times;
@@ -43,7 +47,8 @@ use std::{
 pub use error::Error;
 pub use orphans::keep_reaping_orphans;
 pub use processes::Process;
-pub use running::{Event, Options, Running, Warning};
+pub use rules::{Options, Warning};
+pub use running::{Event, Running};
 use rustix::{
     fs::{MemfdFlags, memfd_create},
     process::{Pid, Signal, getpid, set_child_subreaper},
