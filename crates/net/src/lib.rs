@@ -3,6 +3,7 @@
 //! `atomic_file` writes the small files that they keep.
 
 pub mod atomic_file;
+pub mod cause;
 pub mod connection_limits;
 pub mod dial;
 pub mod dns;

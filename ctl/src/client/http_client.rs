@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use chrono::DateTime;
 use conclave_client::{Address, Encryption, Endpoint};
 use conclave_diagnosis::Validity;
+use conclave_net::cause::innermost;
 use reqwest::tls::TlsInfo;
 use rustls::ClientConfig;
 use x509_parser::{certificate::X509Certificate, prelude::FromDer};
@@ -131,13 +132,4 @@ fn validity(der: &[u8]) -> Option<Validity> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     let validity = certificate.validity();
     Some(Validity { not_before: validity.not_before.timestamp(), not_after: validity.not_after.timestamp() })
-}
-
-/// Describes the root cause of an error.
-pub(crate) fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
 }

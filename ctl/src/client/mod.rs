@@ -49,7 +49,7 @@ use conclave_client::{
 };
 use credential_file::CredentialFile;
 pub(crate) use credential_file::PasswordFile;
-pub(crate) use http_client::{HttpClient, METRICS, http_builder, innermost};
+pub(crate) use http_client::{HttpClient, METRICS, http_builder};
 pub(crate) use macros::{rpc, stub};
 pub(crate) use password::prompt as prompt_password;
 pub(crate) use rate_quota::within_rate_quota;

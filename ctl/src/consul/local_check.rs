@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, io, net::SocketAddr, pin::pin, process::Stdio, time::Duration};
 
-use conclave_net::lookup::resolve_authority;
+use conclave_net::{cause::innermost, lookup::resolve_authority};
 use conclave_registry::{Health, ProbeSpec, Thresholds};
 use conclave_supervisor::Tree;
 use futures::future::maybe_done;
@@ -13,8 +13,6 @@ use tokio::{
     task::spawn_local,
     time::{Instant, timeout, timeout_at},
 };
-
-use crate::client::innermost;
 
 /// As in Consul's agent.
 const MAX_OUTPUT_BYTES: u64 = 4096;

@@ -13,6 +13,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use conclave_consul::for_agents::{DNS_PORT_HEADER, NODE_HEADER};
 use conclave_net::{
+    cause::innermost,
     lookup,
     tls::{self, File, Pair, TlsFlags, TrustPolicy},
     value::boolean,
@@ -25,7 +26,7 @@ use serde_json::Value;
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    client::{Config, PasswordFile, http_builder, innermost},
+    client::{Config, PasswordFile, http_builder},
     failure::{Failure, code},
 };
 
