@@ -16,7 +16,7 @@ use conclave_client::passwords_in;
 use conclave_supervisor::EARLIER_PASSWORDS;
 
 use super::{Config, Credentials};
-use crate::{cli::Globals, print::warn};
+use crate::{cli::Globals, consul::PasswordSource, print::warn};
 
 /// Enough for the newest value, the one before it, and the last accepted one.
 const MAX_VALUES: usize = 3;
@@ -118,15 +118,13 @@ impl CredentialFile {
 
 /// A user whose password is in a file.
 #[derive(Clone)]
-pub(crate) struct PasswordFile {
+pub(super) struct PasswordFile {
     pub(super) user: String,
     pub(super) file: Arc<CredentialFile>,
 }
 
-impl PasswordFile {
-    /// Returns one or more tokens to try on a member's Consul port. Each request there is a login, so the password that
-    /// worked last comes first, even if the file has changed.
-    pub(crate) fn consul_tokens(&self) -> Vec<String> {
+impl PasswordSource for PasswordFile {
+    fn consul_tokens(&self) -> Vec<String> {
         let mut passwords = passwords_in(&self.file.newest(), None);
         if let Some(accepted) = self.file.history().accepted.clone() {
             passwords.retain(|password| *password != accepted);
@@ -135,8 +133,7 @@ impl PasswordFile {
         passwords.iter().map(|password| format!("{}:{password}", self.user)).collect()
     }
 
-    /// Records that one of [`Self::consul_tokens`] has worked.
-    pub(crate) fn record_accepted(&self, consul_token: &str) {
+    fn record_accepted(&self, consul_token: &str) {
         self.file.record_accepted(consul_token[self.user.len() + 1..].to_owned());
     }
 }

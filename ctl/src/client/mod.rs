@@ -31,6 +31,7 @@ mod token_expiry;
 use std::{
     path::{Path, PathBuf},
     process::Command,
+    rc::Rc,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -47,8 +48,7 @@ use conclave_client::{
     failover::{Connection, Route},
     read_token_file,
 };
-use credential_file::CredentialFile;
-pub(crate) use credential_file::PasswordFile;
+use credential_file::{CredentialFile, PasswordFile};
 pub(crate) use http_client::{HttpClient, METRICS, http_builder};
 pub(crate) use macros::{rpc, stub};
 pub(crate) use password::prompt as prompt_password;
@@ -56,6 +56,7 @@ pub(crate) use rate_quota::within_rate_quota;
 
 use crate::{
     cli::{FlagSource, Globals},
+    consul::{ClusterAccess, PasswordSource},
     contexts::Secret,
     failure::{Failure, code},
 };
@@ -183,7 +184,7 @@ impl Config {
         }
     }
 
-    pub(crate) fn password_file(&self) -> Option<&PasswordFile> {
+    fn password_file(&self) -> Option<&PasswordFile> {
         let Some(Credentials::PasswordFile(login)) = &self.credentials else { return None };
         Some(login)
     }
@@ -214,12 +215,20 @@ impl Config {
         )
     }
 
-    pub(crate) fn tls(&self) -> Option<&rustls::ClientConfig> {
-        self.transport.tls.as_deref()
+    /// Returns the settings for the members' Consul ports.
+    pub(crate) fn consul_access(&self) -> ClusterAccess {
+        let config = self.clone();
+        ClusterAccess {
+            http_builder,
+            tls: self.transport.tls.as_deref().cloned(),
+            timeout: self.command_timeout,
+            token: Box::new(move || config.consul_token()),
+            password_file: self.password_file().map(|file| Rc::new(file.clone()) as Rc<dyn PasswordSource>),
+        }
     }
 
     /// Returns the credentials in the form that a member's Consul port accepts.
-    pub(crate) fn consul_token(&self) -> Option<String> {
+    fn consul_token(&self) -> Option<String> {
         self.credentials.clone().map(|credentials| match credentials {
             Credentials::Password { user, password } => format!("{user}:{password}"),
             Credentials::PasswordFile(login) => login.consul_tokens().remove(0),

@@ -19,7 +19,7 @@ use super::{
     settings::Settings,
     text,
 };
-use crate::failure::{Failure, code};
+use crate::consul::Error;
 
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
@@ -104,8 +104,8 @@ pub(crate) struct Definitions {
 
 impl Definitions {
     /// Reads files in the given order, and those of a directory in the order of their names.
-    pub(crate) fn read(paths: &[PathBuf], mode: Mode) -> Result<Self, Failure> {
-        let invalid = |path: &Path, reason| Failure::new(code::INVALID_INPUT, format!("{}: {reason}", path.display()));
+    pub(crate) fn read(paths: &[PathBuf], mode: Mode) -> Result<Self, Error> {
+        let invalid = |path: &Path, reason| Error::Configuration(format!("{}: {reason}", path.display()));
         let mut definitions = Self::default();
         for path in paths {
             for file in files(path).map_err(|error| invalid(path, error.to_string()))? {
@@ -334,14 +334,16 @@ mod tests {
 
     use super::*;
 
-    fn read(files: &[(&str, &str)]) -> Result<Definitions, Failure> {
+    type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+
+    fn read(files: &[(&str, &str)]) -> Outcome<Definitions> {
         let dir = tempfile::tempdir()?;
         files.iter().try_for_each(|(name, source)| fs::write(dir.path().join(name), source))?;
-        Definitions::read(&[dir.path().to_owned()], Mode::Register)
+        Ok(Definitions::read(&[dir.path().to_owned()], Mode::Register)?)
     }
 
     #[test]
-    fn files_of_both_formats_are_combined() -> Result<(), Failure> {
+    fn files_of_both_formats_are_combined() -> Outcome<()> {
         let service = r#"data_dir = "/x"
             service { name = "web" meta { A_b = "1" } meta { c = "2" } check { ttl = "1s" } checks = [{ ttl = "2s" }] }"#;
         let check = "\u{feff}{\"Check\": {\"CheckID\": \"disk\", \"service_id\": \"web\", \"TTL\": \"3s\"}}\r\n";
@@ -366,8 +368,8 @@ mod tests {
             ("check { name = \"a\" Name = \"b\" }", "a check has name more than once"),
             ("{\"service\": {},}", "invalid JSON: trailing comma at line 1"),
         ] {
-            let failure = read(&[("a.hcl", source)]).expect_err(source);
-            assert!(failure.text().contains(&format!("a.hcl: {cause}")), "{failure}");
+            let error = read(&[("a.hcl", source)]).expect_err(source);
+            assert!(error.to_string().contains(&format!("a.hcl: {cause}")), "{error}");
         }
     }
 }

@@ -1,25 +1,25 @@
 //! Consul's side of a move: its HTTP API, its configuration files, and the work of its agent.
-//!
-//! The agent is not a crate of its own, because it is built on the rest of `conclavectl`. Its script checks run under
-//! `supervisor`, which starts this executable again as a watchdog. It also shares the password files of `client`, the
-//! warnings of `print`, and the exit codes and hints of `failure`.
 
 mod acl_rules;
 pub(crate) mod agent;
 mod api;
 mod definitions;
 pub(crate) mod dns_relay;
+mod error;
 pub(crate) mod hcl;
 mod interfaces;
 mod json;
 mod local_check;
+mod log;
 pub(crate) mod machine;
 mod settings;
 mod spec;
 
 pub(crate) use acl_rules::Rules;
-pub(crate) use api::{Api, ApiError, encoded};
+pub(crate) use api::{Api, ApiError, ClusterAccess, PasswordSource, encoded};
 pub(crate) use definitions::{Definition, Definitions, Kind};
+pub(crate) use error::Error;
+pub(crate) use log::LOG_TARGET;
 use serde_json::Value;
 
 /// Returns a field's string, or an empty one if the field is absent.

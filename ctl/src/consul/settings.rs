@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{definitions::normalized_name, hcl::as_list, interfaces::evaluate_templates};
-use crate::print::warn;
+use crate::consul::log::warn;
 
 const DEFAULT_HTTP_PORT: u16 = 8500;
 const DEFAULT_DNS_PORT: u16 = 8600;

@@ -1,5 +1,5 @@
-//! Prints the client library's warnings. It retries in the background, so they are the only sign that a long-running
-//! command has lost its registration or cannot log in.
+//! Prints the log of the client library or of the agent. Both retry in the background, so their warnings are the only
+//! sign that a long-running command has lost its registration or cannot log in.
 
 use std::{fmt::Debug, io};
 
@@ -10,27 +10,40 @@ use tracing_subscriber::{
     layer::{Context, SubscriberExt},
 };
 
-use super::{notices, warn};
+use super::{escaped, notices, warn};
+use crate::consul::LOG_TARGET;
 
-/// Prints the warnings from now on. Call it once the command has started, so that a failed start is reported only once.
+/// Prints the client library's warnings from now on. Call it once the command has started, so that a failed start is
+/// reported only once.
 pub(crate) fn show() -> io::Result<()> {
     // The thread that logs also sends heartbeats, so it must not block.
     notices::write_in_background()?;
-    let filter = Targets::new().with_target("conclave_client", Level::WARN);
-    // This fails only if the warnings are shown already.
-    let _ = tracing::subscriber::set_global_default(tracing_subscriber::registry().with(Warnings).with(filter));
+    subscribe("conclave_client", Level::WARN);
     Ok(())
 }
 
-struct Warnings;
+/// Prints the agent's warnings on standard error, and its other lines on standard output.
+pub(crate) fn show_agent_log() {
+    subscribe(LOG_TARGET, Level::INFO);
+}
 
-impl<S: Subscriber> Layer<S> for Warnings {
+fn subscribe(target: &str, level: Level) {
+    let filter = Targets::new().with_target(target, level);
+    // This fails only if the log is shown already.
+    let _ = tracing::subscriber::set_global_default(tracing_subscriber::registry().with(Lines).with(filter));
+}
+
+struct Lines;
+
+impl<S: Subscriber> Layer<S> for Lines {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut parts = Vec::new();
         event.record(&mut |field: &Field, value: &dyn Debug| match field.name() {
             "message" => parts.insert(0, format!("{value:?}")),
             name => parts.push(format!("({name}: {value:?})")),
         });
-        warn(parts.join(" "));
+
+        let line = parts.join(" ");
+        if *event.metadata().level() == Level::INFO { notices::announce(escaped(&line)) } else { warn(line) }
     }
 }

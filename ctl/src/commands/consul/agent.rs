@@ -1,6 +1,6 @@
 //! `consul agent`: takes the place of Consul's agent on one machine.
 
-use std::{net::SocketAddr, rc::Rc};
+use std::{net::SocketAddr, path::Path, rc::Rc};
 
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -10,11 +10,15 @@ use crate::{
     cli::{Globals, consul::ConsulAgent},
     consul::{
         Definitions, agent, dns_relay,
-        machine::{Link, Machine, Mode, Options, default_data_dir, host_name},
+        machine::{Link, Machine, Mode, Options, TokenFiles, default_data_dir, host_name},
     },
     failure::{Failure, code},
     invocation::Invocation,
-    print::{emit, escaped, escaped_json, notices::announce, warn},
+    print::{
+        emit, escaped, escaped_json,
+        notices::{self, announce},
+        warn,
+    },
 };
 
 pub(super) async fn run(globals: &Globals, invocation: &Invocation, args: &ConsulAgent) -> Result<(), Failure> {
@@ -50,12 +54,21 @@ pub(super) async fn run(globals: &Globals, invocation: &Invocation, args: &Consu
         return print_definitions(&options, &files);
     }
 
-    let link = Link::for_agent(args, &invocation.config, node.clone(), !globals.cert.is_empty())?;
+    let token_files =
+        TokenFiles { own: args.token_file.as_deref().map(Path::new), default: args.default_token_file.as_deref() };
+    let link = Link::for_agent(
+        &args.to,
+        invocation.config.consul_access(),
+        node.clone(),
+        token_files,
+        !globals.cert.is_empty(),
+    )?;
     // Bind first, so that a second agent fails before it touches the saved registrations.
     let mut listeners = Vec::new();
     for address in &addresses {
         listeners.push(bind(*address).await?);
     }
+    notices::write_in_background()?;
     let machine = Rc::new(Machine::start(link, options, files).await?);
     for listener in &listeners {
         announce(format_args!("serving the node {} on {}", escaped(&node), listener.local_addr()?));
@@ -64,7 +77,7 @@ pub(super) async fn run(globals: &Globals, invocation: &Invocation, args: &Consu
     if !dns_addresses.is_empty() {
         tokio::task::spawn_local(dns_relay::serve(dns_addresses, args.dns_to.clone(), Rc::clone(&machine.link)));
     }
-    machine.run().await
+    Ok(machine.run().await?)
 }
 
 async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {

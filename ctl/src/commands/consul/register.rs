@@ -13,7 +13,7 @@ use crate::{
     },
     failure::{Failure, code},
     invocation::Invocation,
-    print::{emit, escaped_json, warn},
+    print::{emit, escaped_json, notices, warn},
 };
 
 const NO_DEFINITIONS: &str = "the files define no service or check";
@@ -27,7 +27,7 @@ pub(super) async fn run(invocation: &Invocation, args: &ConsulRegister) -> Resul
         data_dir: default_data_dir(&host_name(), &args.paths).filter(|_| !args.once),
         address: None,
     };
-    let link = (!args.dry_run).then(|| Link::new(&args.to, &invocation.config)).transpose()?;
+    let link = (!args.dry_run).then(|| Link::new(&args.to, invocation.config.consul_access())).transpose()?;
     let files = Definitions::read(&args.paths, options.mode)?;
     let is_empty = files.entries.is_empty();
     if is_empty && (args.dry_run || !args.once) {
@@ -35,9 +35,10 @@ pub(super) async fn run(invocation: &Invocation, args: &ConsulRegister) -> Resul
     }
     let Some(link) = link else { return print_definitions(&options, &files) };
 
+    notices::write_in_background()?;
     let machine = Machine::start(link, options, files).await?;
     if !args.once {
-        return machine.run().await;
+        return Ok(machine.run().await?);
     }
     match machine.synchronize().await?.len() + machine.mistake_count() {
         0 if is_empty => Err(Failure::new(code::INVALID_INPUT, NO_DEFINITIONS)),

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::{
     cli::consul::{ConsulToken, TokenUser},
-    client::{Client, Repeat, prompt_password, rpc},
+    client::{Client, Repeat, http_builder, prompt_password, rpc},
     commands::user::{create_and_grant_role, ignoring, roles_of},
     consul::{Api, Rules, encoded, text},
     failure::{Failure, code},
@@ -43,7 +43,7 @@ pub(super) async fn run(invocation: &Invocation, command: ConsulToken) -> Result
             let mut rules = read_rules(&rules)?;
             let secret = match from.zip(accessor) {
                 Some((source, accessor)) => {
-                    let consul = Api::consul(&source, tokens.client.config.command_timeout)?;
+                    let consul = Api::consul(&source, http_builder, tokens.client.config.command_timeout)?;
                     fetch(&consul, &accessor, rules.get_or_insert_default()).await?
                 }
                 None => prompt_password("Secret: ")

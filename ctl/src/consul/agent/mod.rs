@@ -34,7 +34,7 @@ use super::{
     api::{NO_LEADER, Request},
     machine::{Machine, Token},
 };
-use crate::print::warn;
+use crate::consul::log::warn;
 use access::{ConnectionCounts, Peer};
 
 /// The members' limit.

@@ -1,4 +1,9 @@
 //! A client for Consul's HTTP API, as Consul or a member serves it.
+//!
+//! # Invariants
+//!
+//! - A token goes only to the given addresses, so no redirect is followed.
+//! - A request that may have reached a member is repeated only if that is harmless (`forward`).
 
 mod forward;
 
@@ -6,6 +11,7 @@ use std::{
     cell::Cell,
     env,
     path::Path,
+    rc::Rc,
     time::{Duration, Instant},
 };
 
@@ -21,14 +27,12 @@ use conclave_net::{
 use http::Response;
 use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 use reqwest::{ClientBuilder, Method, Url, dns, redirect::Policy};
+use rustls::ClientConfig;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::{sync::watch, time::timeout};
 
-use crate::{
-    client::{Config, PasswordFile, http_builder},
-    failure::{Failure, code},
-};
+use crate::consul::Error;
 
 /// The pauses between attempts. Together they outlast an election.
 const RETRY_PAUSES_MS: [u64; 7] = [50, 100, 250, 500, 1000, 2000, 3000];
@@ -47,6 +51,30 @@ fn says_no_leader(body: &[u8]) -> bool {
     body.starts_with(NO_LEADER.as_bytes())
 }
 
+/// Starts an HTTP client with the given TLS settings. The caller decides on proxies and the provider of cryptography.
+pub(crate) type HttpBuilder = fn(Option<ClientConfig>) -> ClientBuilder;
+
+/// How to reach the members, and with which rights.
+pub(crate) struct ClusterAccess {
+    pub(crate) http_builder: HttpBuilder,
+    pub(crate) tls: Option<ClientConfig>,
+    pub(crate) timeout: Duration,
+    /// Called for each request, because a token's file may be renewed.
+    pub(crate) token: Box<dyn Fn() -> Option<String>>,
+    /// Replaces `token` in requests.
+    pub(crate) password_file: Option<Rc<dyn PasswordSource>>,
+}
+
+/// A user's password file, which may be ahead of the cluster.
+pub(crate) trait PasswordSource {
+    /// Returns one or more tokens to try. Each request is a login, so the one that worked last must come first, even if
+    /// the file has changed. A rotation would otherwise lock the agent out.
+    fn consul_tokens(&self) -> Vec<String>;
+
+    /// Records that one of [`Self::consul_tokens`] has worked.
+    fn record_accepted(&self, consul_token: &str);
+}
+
 #[derive(Clone)]
 pub(crate) struct Request {
     pub(crate) method: Method,
@@ -54,7 +82,7 @@ pub(crate) struct Request {
     pub(crate) path: String,
     pub(crate) token: Option<String>,
     /// Replaces `token` with whichever of its passwords works.
-    pub(crate) password_file: Option<PasswordFile>,
+    pub(crate) password_file: Option<Rc<dyn PasswordSource>>,
     /// The node that the request comes from. Without one, a member goes by the source address.
     pub(crate) node: Option<String>,
     pub(crate) body: Bytes,
@@ -90,13 +118,6 @@ impl ApiError {
     }
 }
 
-impl From<ApiError> for Failure {
-    fn from(error: ApiError) -> Self {
-        let code = if matches!(error, ApiError::Unreachable { .. }) { code::BAD_CONNECTION } else { code::ERROR };
-        Self::new(code, error.to_string())
-    }
-}
-
 /// reqwest counts a lookup towards the connect timeout. This resolver keeps a late answer for the next attempt.
 struct Resolver;
 
@@ -119,36 +140,34 @@ pub(crate) struct Api {
     last_contact: Cell<Instant>,
     read_timeout: Duration,
     /// Called for each request, because a token's file may be renewed.
-    token: Box<dyn Fn() -> Option<String>>,
-    password_file: Option<PasswordFile>,
+    pub(super) token: Box<dyn Fn() -> Option<String>>,
+    pub(super) password_file: Option<Rc<dyn PasswordSource>>,
     has_hidden_results: Cell<bool>,
 }
 
 impl Api {
-    /// Creates a client for members, with the credentials of the global flags.
-    pub(crate) fn cluster(addresses: &[String], config: &Config) -> Result<Self, Failure> {
-        let tls = config.tls().cloned();
+    /// Creates a client for members.
+    pub(crate) fn cluster(addresses: &[String], access: ClusterAccess) -> Result<Self, Error> {
+        let ClusterAccess { http_builder, tls, timeout, token, password_file } = access;
         let scheme = if tls.is_some() { "https" } else { "http" };
         let builder = http_builder(tls).pool_idle_timeout(IDLE_TIMEOUT).pool_max_idle_per_host(MAX_IDLE_CONNECTIONS);
         // The kernel must not deliver a request long after it was given up.
         #[cfg(target_os = "linux")]
         let builder = builder.tcp_user_timeout(Duration::from_secs(5)).tcp_keepalive_interval(Duration::from_secs(2));
-        let credentials = config.clone();
-        let api = Self::new(addresses, scheme, builder, move || credentials.consul_token(), config.command_timeout)?;
-        Ok(Self { password_file: config.password_file().cloned(), ..api })
+        Ok(Self { password_file, ..Self::new(addresses, scheme, builder, token, timeout)? })
     }
 
     /// Creates a client for Consul, with the environment variables of Consul's own commands.
-    pub(crate) fn consul(address: &str, timeout: Duration) -> Result<Self, Failure> {
+    pub(crate) fn consul(address: &str, http_builder: HttpBuilder, timeout: Duration) -> Result<Self, Error> {
         let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
         let file = |name: &str| variable(name).map(|path| File::new(name, Path::new(&path)));
-        let token =
-            match variable("CONSUL_HTTP_TOKEN_FILE") {
-                Some(path) => Some(conclave_wire::text::read(&path).map_err(|error| {
-                    Failure::bad_args(format!("cannot read CONSUL_HTTP_TOKEN_FILE {path}: {error}"))
-                })?),
-                None => variable("CONSUL_HTTP_TOKEN"),
-            };
+        let token = match variable("CONSUL_HTTP_TOKEN_FILE") {
+            Some(path) => Some(
+                conclave_wire::text::read(&path)
+                    .map_err(|error| Error::Argument(format!("cannot read CONSUL_HTTP_TOKEN_FILE {path}: {error}")))?,
+            ),
+            None => variable("CONSUL_HTTP_TOKEN"),
+        };
         let token = token.map(|token| token.trim().to_owned());
 
         let switch = |name: &str| variable(name).and_then(|value| boolean(&value));
@@ -163,7 +182,8 @@ impl Api {
         };
         let pair = file("CONSUL_CLIENT_CERT").zip(file("CONSUL_CLIENT_KEY"));
         let pair = pair.map(|(certificate, key)| Pair { certificate, key });
-        let tls = tls::client_config(&TlsFlags::default(), &trust, pair.as_ref()).map_err(Failure::bad_args)?;
+        let tls = tls::client_config(&TlsFlags::default(), &trust, pair.as_ref())
+            .map_err(|error| Error::Argument(error.into()))?;
 
         let builder = http_builder(Some(tls));
         let (builder, address) = match variable("CONSUL_TLS_SERVER_NAME") {
@@ -179,16 +199,17 @@ impl Api {
         builder: ClientBuilder,
         token: impl Fn() -> Option<String> + 'static,
         timeout: Duration,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         if addresses.is_empty() {
-            return Err(Failure::bad_args("--to is required: the addresses of the members' --listen-consul-urls"));
+            return Err(Error::Argument(
+                "--to is required: the addresses of the members' --listen-consul-urls".to_owned(),
+            ));
         }
         let origins =
             addresses.iter().map(|address| origin(address.trim(), default_scheme)).collect::<Result<_, _>>()?;
         // A redirect would take the token to another server.
         let builder = builder.redirect(Policy::none()).connect_timeout(CONNECT_TIMEOUT);
-        let http =
-            builder.dns_resolver(Resolver).build().map_err(|error| Failure::new(code::ERROR, innermost(&error)))?;
+        let http = builder.dns_resolver(Resolver).build().map_err(|error| Error::HttpClient(innermost(&error)))?;
         Ok(Self {
             http,
             origins,
@@ -398,8 +419,8 @@ impl Api {
 
 /// Makes the client dial `origin` but verify the certificate for `name`. reqwest verifies the host of a URL, so this
 /// returns `origin` with `name` as its host, and a builder that resolves `name` to the addresses of `origin`.
-fn with_server_name(builder: ClientBuilder, origin: &str, name: &str) -> Result<(ClientBuilder, String), Failure> {
-    let dialled = Url::parse(origin).map_err(|error| Failure::bad_args(error.to_string()))?;
+fn with_server_name(builder: ClientBuilder, origin: &str, name: &str) -> Result<(ClientBuilder, String), Error> {
+    let dialled = Url::parse(origin).map_err(|error| Error::Argument(error.to_string()))?;
     let sockets = dialled.socket_addrs(|| None).map_err(|error| ApiError::Unreachable {
         url: origin.to_owned(),
         reason: error.to_string(),
@@ -411,18 +432,18 @@ fn with_server_name(builder: ClientBuilder, origin: &str, name: &str) -> Result<
         (Ok(()), Some(domain)) => Ok((builder.resolve_to_addrs(domain, &sockets), named.to_string())),
         // The name is an IP address, which cannot be resolved to another, so it must be that of `origin`.
         (Ok(()), None) if named == dialled => Ok((builder, named.to_string())),
-        _ => Err(Failure::bad_args(format!("CONSUL_TLS_SERVER_NAME {name:?} is not a host name"))),
+        _ => Err(Error::Argument(format!("CONSUL_TLS_SERVER_NAME {name:?} is not a host name"))),
     }
 }
 
 /// Normalizes an address to `SCHEME://HOST[:PORT]`.
-fn origin(address: &str, default_scheme: &str) -> Result<String, Failure> {
+fn origin(address: &str, default_scheme: &str) -> Result<String, Error> {
     let url = if address.contains("://") { address.to_owned() } else { format!("{default_scheme}://{address}") };
     Url::parse(&url)
         .ok()
         .filter(|url| ["http", "https"].contains(&url.scheme()) && url.path() == "/" && url.username().is_empty())
         .map(|url| url.origin().ascii_serialization())
-        .ok_or_else(|| Failure::bad_args(format!("invalid address {address:?}: expected [http[s]://]HOST:PORT")))
+        .ok_or_else(|| Error::Argument(format!("invalid address {address:?}: expected [http[s]://]HOST:PORT")))
 }
 
 /// Encodes a name as one path segment, so that URL parsing cannot resolve a `..` inside it.

@@ -29,7 +29,7 @@ use tokio::{
 };
 
 use super::{local_check::connect_udp, machine::Link};
-use crate::print::{notices::announce, warn};
+use crate::consul::log::{announce, warn};
 use relay::Relay;
 use upstreams::Upstreams;
 

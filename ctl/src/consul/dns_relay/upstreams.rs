@@ -13,10 +13,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
-    consul::{interfaces, machine::Link},
-    print::warn,
-};
+use crate::consul::{interfaces, log::warn, machine::Link};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(2);

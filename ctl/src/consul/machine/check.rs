@@ -16,13 +16,11 @@ use tokio::{
 };
 
 use super::{Link, Token};
-use crate::{
-    consul::{
-        ApiError, encoded,
-        local_check::LocalCheck,
-        spec::{CheckSpec, Source},
-    },
-    print::warn,
+use crate::consul::{
+    ApiError, encoded,
+    local_check::LocalCheck,
+    log::warn,
+    spec::{CheckSpec, Source},
 };
 
 /// The leader writes a log entry for a lease that goes without renewal for half its TTL, or for five minutes.

@@ -8,10 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::{Machine, Token, listing::Listing, registration::carried_over, round::warn_if_refused};
-use crate::{
-    consul::{ApiError, api::Request},
-    print::warn,
-};
+use crate::consul::{ApiError, api::Request, log::warn};
 
 /// An outage of the cluster must not hold up a shutdown.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);

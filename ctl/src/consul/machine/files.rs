@@ -9,13 +9,10 @@ use conclave_consul::for_agents::validate_node_meta;
 use tokio::time::Instant;
 
 use super::{Entry, Key, Machine, Mode, Options, Saved, Token, entry::wait_for_first_results};
-use crate::{
-    consul::{
-        Definitions, Kind,
-        spec::{Runnable, Spec, SpecError},
-    },
-    failure::{Failure, code},
-    print::warn,
+use crate::consul::{
+    Definitions, Error, Kind,
+    log::warn,
+    spec::{Runnable, Spec, SpecError},
 };
 
 /// How long a reload waits for its new checks to run. This exceeds their default timeouts.
@@ -39,7 +36,7 @@ pub(super) struct Edit {
 
 impl Options {
     /// Parses the files' definitions. Fails if this machine cannot run one of their checks.
-    pub(crate) fn parse(&self, files: &Definitions) -> Result<(Vec<Spec>, Mistakes), Failure> {
+    pub(crate) fn parse(&self, files: &Definitions) -> Result<(Vec<Spec>, Mistakes), Error> {
         files.warnings.iter().for_each(warn);
         let scripts = self.allows_scripts || files.allows_scripts;
         let runnable = match self.mode {
@@ -54,7 +51,7 @@ impl Options {
             let labelled = |reason| format!("{}: {reason}", definition.label());
             match Spec::parse(definition.clone(), runnable) {
                 Ok(spec) => specs.push(spec),
-                Err(SpecError::CannotRun(reason)) => return Err(Failure::new(code::INVALID_INPUT, labelled(reason))),
+                Err(SpecError::CannotRun(reason)) => return Err(Error::Configuration(labelled(reason))),
                 Err(SpecError::Rejected(reason)) => {
                     mistakes.reasons.push(labelled(reason));
                     mistakes.keys.insert(key.clone());
@@ -92,7 +89,7 @@ fn describe_misplaced(spec: &Spec) -> String {
 
 impl Machine {
     /// At the start there are no previous definitions to keep, so one mistake must not keep the others out of service.
-    pub(super) fn load(&self, files: Definitions) -> Result<(), Failure> {
+    pub(super) fn load(&self, files: Definitions) -> Result<(), Error> {
         let (specs, mistakes) = self.options.parse(&files)?;
         mistakes.reasons.iter().for_each(warn);
         for spec in specs {
@@ -125,7 +122,7 @@ impl Machine {
     }
 
     async fn prepare_edit(&self) -> Result<(), String> {
-        let text_of = |failure: Failure| failure.text().to_owned();
+        let text_of = |error: Error| error.to_string();
         let files = Definitions::read(&self.options.paths, self.options.mode).map_err(text_of)?;
         let (mut specs, mistakes) = self.options.parse(&files).map_err(text_of)?;
         // A mistake can affect other definitions too, as when it separates a failing check from its service.

@@ -12,10 +12,7 @@ use http::Method;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Machine, Token};
-use crate::{
-    consul::{ApiError, api::Request, encoded},
-    print::warn,
-};
+use crate::consul::{ApiError, api::Request, encoded, log::warn};
 
 /// Outlasts a restart, or two silent members in a row.
 pub(super) const LIVENESS_TTL: Duration = Duration::from_secs(11);

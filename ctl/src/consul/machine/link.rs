@@ -11,12 +11,7 @@ use http::Method;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use crate::{
-    cli::consul::ConsulAgent,
-    client::Config,
-    consul::{Api, ApiError, api::Request, settings::Settings},
-    failure::Failure,
-};
+use crate::consul::{Api, ApiError, ClusterAccess, Error, api::Request, settings::Settings};
 
 /// Makes a member ignore the user of the connection's certificate.
 const ANONYMOUS: &str = "anonymous";
@@ -32,6 +27,12 @@ pub(crate) enum Token {
     Given(String),
 }
 
+/// The files of `--token-file` and `--default-token-file`.
+pub(crate) struct TokenFiles<'a> {
+    pub(crate) own: Option<&'a Path>,
+    pub(crate) default: Option<&'a Path>,
+}
+
 #[derive(Default)]
 struct TokenSource {
     file: Option<Live<String>>,
@@ -40,12 +41,12 @@ struct TokenSource {
 }
 
 impl TokenSource {
-    fn new(flag: &'static str, file: Option<&Path>) -> Result<Self, Failure> {
+    fn new(flag: &'static str, file: Option<&Path>) -> Result<Self, Error> {
         let Some(path) = file.map(Path::to_owned) else { return Ok(Self::default()) };
         let live = Live::new("token", vec![path.clone()], move || {
             read_token(&path).map_err(|reason| format!("cannot read {flag} {}: {reason}", path.display()))
         });
-        Ok(Self { file: Some(live.map_err(Failure::bad_args)?), ..Self::default() })
+        Ok(Self { file: Some(live.map_err(Error::Argument)?), ..Self::default() })
     }
 
     fn in_file(&self) -> Option<String> {
@@ -68,7 +69,6 @@ fn read_token(path: &Path) -> Result<String, String> {
 
 pub(crate) struct Link {
     pub(crate) api: Api,
-    config: Config,
     /// The node that every request names. Without one, the members go by the source address.
     pub(super) node: Option<String>,
     /// False while the node's name may be another machine's, whose checks the reports would change.
@@ -79,10 +79,9 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(crate) fn new(members: &[String], config: &Config) -> Result<Self, Failure> {
+    pub(crate) fn new(members: &[String], access: ClusterAccess) -> Result<Self, Error> {
         Ok(Self {
-            api: Api::cluster(members, config)?,
-            config: config.clone(),
+            api: Api::cluster(members, access)?,
             node: None,
             may_report: Cell::new(false),
             own: TokenSource::default(),
@@ -92,17 +91,18 @@ impl Link {
     }
 
     pub(crate) fn for_agent(
-        args: &ConsulAgent,
-        config: &Config,
+        members: &[String],
+        access: ClusterAccess,
         node: String,
+        token_files: TokenFiles<'_>,
         has_certificate: bool,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let link = Self {
             node: Some(node),
-            own: TokenSource::new("--token-file", args.token_file.as_deref().map(Path::new))?,
-            default: TokenSource::new("--default-token-file", args.default_token_file.as_deref())?,
+            own: TokenSource::new("--token-file", token_files.own)?,
+            default: TokenSource::new("--default-token-file", token_files.default)?,
             has_certificate,
-            ..Self::new(&args.to, config)?
+            ..Self::new(members, access)?
         };
         link.api.start_at_random_member();
         Ok(link)
@@ -123,7 +123,7 @@ impl Link {
     }
 
     fn own_token_in_flags(&self) -> Option<String> {
-        self.own.in_file().or_else(|| self.config.consul_token())
+        self.own.in_file().or_else(|| (self.api.token)())
     }
 
     /// The token with which `settings` would replace the agent's own, if any.
@@ -140,7 +140,7 @@ impl Link {
 
     pub(crate) fn request(&self, method: Method, path: &str, token: &Token, body: Bytes) -> Request {
         let uses_global_flags = *token == Token::Own && self.own.file.is_none();
-        let password_file = self.config.password_file().filter(|_| uses_global_flags).cloned();
+        let password_file = self.api.password_file.clone().filter(|_| uses_global_flags);
         Request {
             method,
             path: path.to_owned(),

@@ -47,7 +47,7 @@ use tokio::{
 pub(crate) use check::{Check, Report};
 use entry::Entry;
 pub(crate) use entry::Key;
-pub(crate) use link::{Link, Token};
+pub(crate) use link::{Link, Token, TokenFiles};
 pub(crate) use listing::Services;
 pub(crate) use node::host_name;
 pub(crate) use queries::LocalHealth;
@@ -59,10 +59,7 @@ use super::{
     settings::Settings,
     spec::{Runnable, Spec, is_script},
 };
-use crate::{
-    failure::{Failure, code},
-    print::{notices, warn},
-};
+use crate::consul::{Error, log::warn};
 
 /// Why an agent refuses a session or service that only its node's failure would end.
 pub(crate) const NO_LIVENESS: &str = "the agent has not registered its node, so this would outlive the machine; it needs \
@@ -122,10 +119,9 @@ pub(crate) struct Machine {
 
 impl Machine {
     /// Loads the files' entries and the saved ones, and starts their checks.
-    pub(crate) async fn start(link: Link, options: Options, files: Definitions) -> Result<Self, Failure> {
-        // This thread sends the heartbeats and serves the agent's port, so it must not wait for a log's reader.
-        notices::write_in_background()?;
-
+    ///
+    /// This thread will send the heartbeats and serve the agent's port, so from now on the log must not block.
+    pub(crate) async fn start(link: Link, options: Options, files: Definitions) -> Result<Self, Error> {
         let machine = Self {
             link: Rc::new(link),
             options,
@@ -151,9 +147,7 @@ impl Machine {
 
         let outcome = if restored.is_ok() { machine.save().await } else { restored };
         match outcome {
-            Err(reason) if machine.options.mode == Mode::Agent => {
-                return Err(Failure::new(code::ERROR, reason).hint("--data-dir chooses another directory."));
-            }
+            Err(reason) if machine.options.mode == Mode::Agent => return Err(Error::DataDir(reason)),
             outcome => outcome.unwrap_or_else(warn),
         }
         Ok(machine)
@@ -161,11 +155,10 @@ impl Machine {
 
     /// Runs until a signal stops the process. Unless that signal makes an agent leave, the registrations stay, so that
     /// a restart interrupts no traffic.
-    pub(crate) async fn run(&self) -> Result<(), Failure> {
+    pub(crate) async fn run(&self) -> Result<(), Error> {
         let mut stop = Stop::new()?;
         // Listen for SIGHUP separately. `Stop` leaves it out if it is ignored at start, as it is under `nohup`.
-        let mut hangup = signal(SignalKind::hangup())
-            .map_err(|error| Failure::new(code::ERROR, format!("cannot listen for signals: {error}")))?;
+        let mut hangup = signal(SignalKind::hangup()).map_err(conclave_supervisor::Error::Signals)?;
         let reloads = async {
             while hangup.recv().await.is_some() {
                 self.reload().await.unwrap_or_else(warn);

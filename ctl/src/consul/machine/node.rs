@@ -25,10 +25,7 @@ use super::{
     round::warn_if_refused,
     saved::Identity,
 };
-use crate::{
-    consul::{ApiError, api::Request, encoded, text},
-    print::warn,
-};
+use crate::consul::{ApiError, api::Request, encoded, log::warn, text};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 

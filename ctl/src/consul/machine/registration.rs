@@ -14,10 +14,7 @@ use super::{
     listing::{ListedCheck, Listing},
     maintenance_id,
 };
-use crate::{
-    consul::{ApiError, encoded},
-    print::{escaped, notices::announce},
-};
+use crate::consul::{ApiError, encoded, log::announce};
 
 /// The status from which a local check's runs count, given whether its service or node `was_healthy` in the listing.
 pub(super) fn carried_over(
@@ -106,7 +103,7 @@ impl Machine {
             check.allow_reports();
             check.report_soon();
         }
-        announce(format_args!("{} registered", escaped(&definition.label())));
+        announce(format_args!("{} registered", definition.label()));
         Ok(())
     }
 

@@ -14,10 +14,7 @@ use conclave_registry::liveness;
 use serde_json::json;
 
 use super::{Entry, Machine, Mode, NO_LIVENESS, Token, entry::wait_for_first_results, listing::Listing};
-use crate::{
-    consul::{ApiError, Kind, encoded},
-    print::warn,
-};
+use crate::consul::{ApiError, Kind, encoded, log::warn};
 
 /// How long after the start a round waits for the checks to run. The reports of the previous process are still valid then.
 const FIRST_RESULT_TIMEOUT: Duration = Duration::from_secs(3);

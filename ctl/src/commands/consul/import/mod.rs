@@ -21,6 +21,7 @@ use serde_json::Value;
 
 use crate::{
     cli::consul::ConsulImport,
+    client::http_builder,
     consul::{Api, ApiError, text},
     failure::{Failure, code},
     invocation::Invocation,
@@ -82,8 +83,8 @@ pub(super) async fn run(invocation: &Invocation, args: &ConsulImport) -> Result<
     }
     let import = Import {
         args,
-        source: Api::consul(&args.source, invocation.config.command_timeout.max(MIN_SOURCE_TIMEOUT))?,
-        cluster: Api::cluster(&args.to, &invocation.config)?,
+        source: Api::consul(&args.source, http_builder, invocation.config.command_timeout.max(MIN_SOURCE_TIMEOUT))?,
+        cluster: Api::cluster(&args.to, invocation.config.consul_access())?,
         sees_whole_source: Cell::new(true),
         report: RefCell::default(),
     };
