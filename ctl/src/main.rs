@@ -12,15 +12,15 @@
 //! | `pages`, `load` | Long reads; the load of `bench` and `check` |
 //! | `recipe_keys`, `older_etcd` | Recognize the keys of recipes; warn about data from an older etcd |
 //! | `holding` | Holds a lock, and stops the user's program before it can pass on |
-//! | `consul`, `zookeeper` | Read the data and configuration of those systems; `consul` also replaces Consul's agent |
+//! | `zookeeper` | Reads ZooKeeper's data and configuration |
 //!
+//! The crate `conclave-supervisor` runs other programs, and `conclave-agent` replaces Consul's agent.
 //! See each `mod.rs` for details, and `docs/conclavectl.md` for a comparison with etcdctl.
 
 mod arguments;
 mod cli;
 mod client;
 mod commands;
-mod consul;
 mod contexts;
 mod failure;
 mod holding;

@@ -12,11 +12,12 @@ use std::{
     time::Duration,
 };
 
+use conclave_agent::PasswordSource;
 use conclave_client::passwords_in;
 use conclave_supervisor::EARLIER_PASSWORDS;
 
 use super::{Config, Credentials};
-use crate::{cli::Globals, consul::PasswordSource, print::warn};
+use crate::{cli::Globals, print::warn};
 
 /// Enough for the newest value, the one before it, and the last accepted one.
 const MAX_VALUES: usize = 3;

@@ -39,6 +39,7 @@ use std::{
     time::Duration,
 };
 
+use conclave_agent::{ClusterAccess, PasswordSource};
 use tonic::metadata::AsciiMetadataValue;
 
 pub(crate) use call::{Deadline, Fault, Repeat, status_text};
@@ -56,7 +57,6 @@ pub(crate) use rate_quota::within_rate_quota;
 
 use crate::{
     cli::{FlagSource, Globals},
-    consul::{ClusterAccess, PasswordSource},
     contexts::Secret,
     failure::{Failure, code},
 };

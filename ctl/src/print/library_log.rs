@@ -3,6 +3,7 @@
 
 use std::{fmt::Debug, io};
 
+use conclave_agent::LOG_TARGET;
 use tracing::{Event, Level, Subscriber, field::Field};
 use tracing_subscriber::{
     Layer,
@@ -11,7 +12,6 @@ use tracing_subscriber::{
 };
 
 use super::{escaped, notices, warn};
-use crate::consul::LOG_TARGET;
 
 /// Prints the client library's warnings from now on. Call it once the command has started, so that a failed start is
 /// reported only once.

@@ -2,16 +2,16 @@
 
 use std::{net::SocketAddr, path::Path, rc::Rc};
 
+use conclave_agent::{
+    Definitions, dns_relay, http_port,
+    machine::{Link, Machine, Mode, Options, TokenFiles, default_data_dir, host_name},
+};
 use serde_json::json;
 use tokio::net::TcpListener;
 
 use super::register::print_definitions;
 use crate::{
     cli::{Globals, consul::ConsulAgent},
-    consul::{
-        Definitions, agent, dns_relay,
-        machine::{Link, Machine, Mode, Options, TokenFiles, default_data_dir, host_name},
-    },
     failure::{Failure, code},
     invocation::Invocation,
     print::{
@@ -73,7 +73,7 @@ pub(super) async fn run(globals: &Globals, invocation: &Invocation, args: &Consu
     for listener in &listeners {
         announce(format_args!("serving the node {} on {}", escaped(&node), listener.local_addr()?));
     }
-    agent::serve(listeners, &machine);
+    http_port::serve(listeners, &machine);
     if !dns_addresses.is_empty() {
         tokio::task::spawn_local(dns_relay::serve(dns_addresses, args.dns_to.clone(), Rc::clone(&machine.link)));
     }

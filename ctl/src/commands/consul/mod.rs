@@ -5,9 +5,10 @@ mod import;
 mod register;
 mod token;
 
+use conclave_agent::{ApiError, Error};
+
 use crate::{
     cli::{Globals, consul::Consul},
-    consul::{ApiError, Error},
     failure::{Failure, code},
     invocation::Invocation,
     print::{Format, library_log},

@@ -3,14 +3,14 @@
 //! Unlike an agent, it shares its node with programs that call the members directly. So its registrations name no node,
 //! and the members find that by the source address.
 
+use conclave_agent::{
+    Definitions,
+    machine::{Link, Machine, Mode, Options, default_data_dir, host_name},
+};
 use serde_json::json;
 
 use crate::{
     cli::consul::ConsulRegister,
-    consul::{
-        Definitions,
-        machine::{Link, Machine, Mode, Options, default_data_dir, host_name},
-    },
     failure::{Failure, code},
     invocation::Invocation,
     print::{emit, escaped_json, notices, warn},

@@ -9,6 +9,7 @@
 
 use std::path::PathBuf;
 
+use conclave_agent::{Api, Rules, encoded, text};
 use conclave_state::{auth::FixedToken, error::Error};
 use conclave_wire::{
     Binding,
@@ -21,7 +22,6 @@ use crate::{
     cli::consul::{ConsulToken, TokenUser},
     client::{Client, Repeat, http_builder, prompt_password, rpc},
     commands::user::{create_and_grant_role, ignoring, roles_of},
-    consul::{Api, Rules, encoded, text},
     failure::{Failure, code},
     invocation::Invocation,
     print::{Format, draw, emit, quote},

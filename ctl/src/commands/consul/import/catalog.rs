@@ -11,17 +11,14 @@ use std::{
     net::IpAddr,
 };
 
+use conclave_agent::{Api, ApiError, encoded, text};
 use conclave_registry::liveness;
 use futures::future::try_join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Change, Import, Item, NO_MESH, Outcome};
-use crate::{
-    consul::{Api, ApiError, encoded, text},
-    failure::Failure,
-    print::Progress,
-};
+use crate::{failure::Failure, print::Progress};
 
 const CONCURRENT_NODES: usize = 16;
 /// The service that lists the servers, on both sides.

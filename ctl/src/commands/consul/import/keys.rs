@@ -9,17 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use conclave_agent::{Api, ApiError, encoded, text};
 use futures::future::try_join_all;
 use reqwest::Method;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use super::{Change, Import, Item, Outcome};
-use crate::{
-    consul::{Api, ApiError, encoded, text},
-    failure::Failure,
-    print::Progress,
-};
+use crate::{failure::Failure, print::Progress};
 
 /// Keys that are read in one transaction, and then written concurrently.
 const BATCH_KEYS: usize = 32;

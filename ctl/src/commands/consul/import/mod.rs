@@ -16,13 +16,13 @@ use std::{
     time::Duration,
 };
 
+use conclave_agent::{Api, ApiError, text};
 use report::{Item, Outcome, Report};
 use serde_json::Value;
 
 use crate::{
     cli::consul::ConsulImport,
     client::http_builder,
-    consul::{Api, ApiError, text},
     failure::{Failure, code},
     invocation::Invocation,
 };
