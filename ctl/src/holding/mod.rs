@@ -20,4 +20,5 @@ pub(crate) mod program_check;
 pub(crate) mod readiness;
 mod run_marker;
 pub(crate) mod session;
+pub(crate) mod startup;
 pub(crate) mod systemd_watchdog;

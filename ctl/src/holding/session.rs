@@ -14,7 +14,7 @@ use conclave_supervisor::{
 use conclave_wire::{etcdserverpb as pb, mvccpb};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::readiness::Readiness;
+use super::{readiness::Readiness, startup};
 use crate::{
     client::{Config, Deadline},
     failure::{Failure, code},
@@ -72,29 +72,17 @@ impl OpenSession {
     /// Retries a refused token, because a candidate may start before the members have its key or its binding.
     async fn begin_first(config: &Config, ttl: Duration, stop: &mut Stop, deadline: Deadline) -> Result<Self, Failure> {
         let client = config.connect().await?;
-        let mut failure = match Self::begin(config, client.clone(), ttl).await {
-            Err(failure) if failure.is_refused_login && config.has_token_file() => failure,
-            outcome => return outcome,
-        };
-
-        let mut backoff = Backoff::default();
-        while (failure.is_refused_login || failure.is_retryable) && !deadline.has_expired() {
-            warn(format_args!("login failed: {}; reading the file again", failure.text()));
-            let attempt = async {
-                backoff.wait().await;
-                Self::begin(config, client.clone(), ttl).await
-            };
-            tokio::select! {
-                biased;
-                signal = stop.next_request() => return Err(Failure::signalled(signal.as_raw())),
-                outcome = deadline.limit(attempt) => match outcome {
-                    Some(Ok(opened)) => return Ok(opened),
-                    Some(Err(next)) => failure = next,
-                    None => break,
-                },
-            }
+        let begin = async || Self::begin(config, client.clone(), ttl).await;
+        let outcome = begin().await;
+        if !outcome.as_ref().is_err_and(|failure| failure.is_refused_login && config.has_token_file()) {
+            return outcome;
         }
-        Err(failure)
+
+        let warning = |failure: &Failure| {
+            let may_pass = failure.is_refused_login || failure.is_retryable;
+            may_pass.then(|| format!("login failed: {}; reading the file again", failure.text()))
+        };
+        startup::retry(outcome, stop, deadline, warning, begin).await
     }
 
     /// Completes when `holding` is lost, or could expire so soon that its program must get `signal`.
