@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Checks that the simulator or a scenario finds each defect in tests/mutants/mutants.toml.
+# Checks that a unit test, the simulator or a scenario finds each defect in tests/mutants/mutants.toml.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+scripts/proof.sh mutants unit-tests
 scripts/proof.sh mutants simulate --from "${SEED:-$(date +%s)}" --seeds "${SEEDS:-800}"
 
 # The scenarios must find the defects that show only where features meet.

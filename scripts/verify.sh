@@ -216,7 +216,7 @@ prove_rot() {
   scripts/proof.sh rot --seed "$CONCLAVE_SEED" --damages 100 --heal
 }
 
-# The simulator or a scenario must find each planted defect.
+# A unit test, the simulator or a scenario must find each planted defect.
 prove_mutants() {
   SEED=$CONCLAVE_SEED scripts/mutants.sh
 }

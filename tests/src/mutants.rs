@@ -29,6 +29,8 @@ pub enum Finder {
     /// The scenario of `situations` with this name.
     Scenario(String),
     Ageing,
+    /// The unit tests of the package with this name.
+    Package(String),
 }
 
 /// Code to insert around a text that occurs once in a file.
@@ -51,7 +53,7 @@ pub fn all() -> Result<BTreeMap<String, Mutant>> {
 pub fn found_by_scenarios() -> Result<Vec<(String, String)>> {
     let with_scenario = |(name, mutant): (String, Mutant)| match mutant.found_by {
         Finder::Scenario(scenario) => Some((name, scenario)),
-        Finder::Simulator | Finder::Ageing => None,
+        Finder::Simulator | Finder::Ageing | Finder::Package(_) => None,
     };
     Ok(all()?.into_iter().filter_map(with_scenario).collect())
 }

@@ -4,6 +4,7 @@
 
 mod plant;
 mod simulate;
+mod unit_tests;
 
 use anyhow::Result;
 use clap::Parser;
@@ -16,6 +17,8 @@ enum Args {
     Check,
     /// Check that the simulator finds each of its mutants.
     Simulate(simulate::Options),
+    /// Check that the unit tests of a package find each of its mutants.
+    UnitTests,
     /// Build a server with all mutants, and print its path.
     Server,
 }
@@ -28,7 +31,16 @@ fn main() -> Result<()> {
     let with_copied_raft = format!("--config=paths=['{}']", plant::RAFT_DIR);
     let server = ["--quiet", &with_copied_raft, "--workspace", "--bin=conclave"];
     match args {
-        Args::Check => copy.cargo(&[&["check"], &server[..]].concat()).map(drop),
+        Args::Check => {
+            copy.cargo(&[&["check"], &server[..]].concat())?;
+            unit_tests::by_package(&mutants).into_keys().try_for_each(|package| {
+                copy.cargo(&["check", "--quiet", &with_copied_raft, "--package", package]).map(drop)
+            })
+        }
+        Args::UnitTests => unit_tests::by_package(&mutants).into_iter().try_for_each(|(package, names)| {
+            let arguments = ["test", "--quiet", &with_copied_raft, "--no-run", "--lib", "--package", package];
+            unit_tests::find_all(&copy.build(&arguments, &package.replace('-', "_"))?, &names)
+        }),
         Args::Server => {
             println!("{}", copy.build(&[&["build"], &server[..]].concat(), "conclave")?.display());
             Ok(())
