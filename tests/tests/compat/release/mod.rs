@@ -1,5 +1,6 @@
 //! The data of each release opens whole, and the previous release can be upgraded. `README.md` describes the fixtures.
 
+mod crash_loops;
 mod data;
 mod finalize;
 mod full_stop;
@@ -9,6 +10,7 @@ mod pacing;
 mod queues;
 mod sequences;
 mod upgrade;
+mod versions;
 
 use std::{fs::File, net::SocketAddr, path::Path};
 

@@ -1,49 +1,11 @@
 //! The previous release's `conclavectl` shares a queue and a topic with this one.
 
-use std::{fs, path::PathBuf, process::Command};
+use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use conclave_client::Keys;
-use conclave_tests::{
-    cluster::eventually,
-    process::{Kind, Options, Server, conclavectl, succeed},
-    release::Release,
-};
 use futures::future::try_join_all;
-use tempfile::TempDir;
 
-const OLD: usize = 0;
-const NEW: usize = 1;
-
-struct Versions {
-    server: Server,
-    programs: [PathBuf; 2],
-    dir: TempDir,
-}
-
-impl Versions {
-    fn start() -> Result<Self> {
-        let programs = [Release::LATEST.programs()?.join("conclavectl"), conclavectl()?];
-        Ok(Self { server: Server::start(Kind::Conclave, &Options::default())?, programs, dir: tempfile::tempdir()? })
-    }
-
-    /// Runs a shell line that starts with the arguments of `conclavectl`, and returns its output.
-    async fn ctl(&self, version: usize, line: &str) -> Result<String> {
-        let mut shell = Command::new("sh");
-        shell.arg("-c").arg(format!("exec \"$0\" --endpoints={} --command-timeout=30s {line}", self.server.url()));
-        shell.arg(&self.programs[version]).current_dir(&self.dir);
-        succeed(shell).await
-    }
-
-    async fn wait_for_keys(&self, prefix: &'static str, count: usize) -> Result<()> {
-        let client = conclave_client::Options::new([self.server.url()]).connect().await?;
-        let check = async || {
-            let found = client.list(&Keys::prefix(prefix)).await?.kvs.len();
-            (found == count).then_some(()).with_context(|| format!("{found} keys"))
-        };
-        eventually(prefix, check).await
-    }
-}
+use super::versions::{NEW, OLD, Versions};
 
 #[tokio::test]
 async fn workers_of_both_versions_run_each_job_once_and_in_order() -> Result<()> {
