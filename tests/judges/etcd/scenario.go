@@ -126,7 +126,7 @@ func (t *trial) record() {
 	select {
 	case err := <-collected:
 		check(err)
-	case <-time.After(members.Patience):
+	case <-time.After(members.MaxWait):
 		check(errors.New("a member's watcher did not reach the last revision"))
 	}
 }

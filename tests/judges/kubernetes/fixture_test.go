@@ -191,7 +191,7 @@ func (f *fixture) addWatchCache() {
 }
 
 func await(t *testing.T, goal string, reached func() bool) {
-	require.Eventually(t, reached, members.Patience, 10*time.Millisecond, "timed out waiting for %s", goal)
+	require.Eventually(t, reached, members.MaxWait, 10*time.Millisecond, "timed out waiting for %s", goal)
 }
 
 func (f *fixture) isCached() bool {

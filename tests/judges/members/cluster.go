@@ -22,8 +22,8 @@ import (
 	"google.golang.org/grpc/backoff"
 )
 
-// Patience bounds every wait for a member.
-const Patience = 45 * time.Second
+// MaxWait bounds every wait for a member.
+const MaxWait = 45 * time.Second
 
 // firstPort is below the ephemeral range, so that no outgoing connection takes a port while its member restarts.
 const firstPort = 19370
@@ -188,7 +188,7 @@ func (c *Cluster) Roles() (leader, follower *Member, err error) {
 	return leader, follower, err
 }
 
-// Await repeats an attempt until it succeeds, or until Patience has passed.
+// Await repeats an attempt until it succeeds, or until MaxWait has passed.
 func Await(goal string, attempt func(context.Context) error) error {
 	for start := time.Now(); ; time.Sleep(50 * time.Millisecond) {
 		ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
@@ -198,7 +198,7 @@ func Await(goal string, attempt func(context.Context) error) error {
 		if err == nil {
 			return nil
 		}
-		if time.Since(start) > Patience {
+		if time.Since(start) > MaxWait {
 			return fmt.Errorf("timed out waiting for %s: %w", goal, err)
 		}
 	}

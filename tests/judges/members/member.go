@@ -87,7 +87,7 @@ func Stop(signal syscall.Signal, members ...*Member) error {
 	for _, m := range stopping {
 		select {
 		case <-m.process.Load().exited:
-		case <-time.After(Patience):
+		case <-time.After(MaxWait):
 			return fmt.Errorf("%s did not exit after the signal %q", m.Name, signal)
 		}
 	}
