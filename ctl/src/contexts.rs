@@ -11,13 +11,13 @@
 
 use std::{
     collections::BTreeMap,
-    env, fs, io,
+    env, fs,
+    io::{self, Write},
     path::{Path, PathBuf},
     process::Stdio,
 };
 
 use conclave_client::{Encryption, Endpoint, passwords_in};
-use conclave_net::atomic_file;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -325,8 +325,13 @@ pub(crate) fn write(path: &Path, text: &str) -> Result<(), Failure> {
     let replace_file = || {
         // Replace a symlink's target, not the link.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        atomic_file::replace(&path, text.as_bytes(), atomic_file::PRIVATE)
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        fs::create_dir_all(dir)?;
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(&path)?;
+        io::Result::Ok(())
     };
     replace_file().map_err(|error| Failure::new(code::ERROR, format!("cannot write {}: {error}", path.display())))
 }

@@ -7,14 +7,13 @@
 //! since the previous increment. An unbroken series of increments is a *chain*, and restoring it needs a full backup as
 //! its *base*. So a full backup is taken at once when a new chain starts or the base is lost.
 
-use std::{cell::RefCell, ops::RangeInclusive, path::Path, time::Duration};
+use std::{cell::RefCell, fs, ops::RangeInclusive, path::Path, time::Duration};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use conclave_backup::{
     BackupMetrics, Increment, Inventory, Location, Manifest, Name, Progress, Rules, Scope, check_key, due, named,
     pause, sweep,
 };
-use conclave_net::atomic_file;
 use tokio::sync::watch;
 
 use super::{
@@ -412,7 +411,12 @@ fn write_status(file: &str, metrics: &BackupMetrics) {
     if file.is_empty() {
         return;
     }
-    if let Err(error) = atomic_file::replace(Path::new(file), metrics.text().as_bytes(), STATUS_FILE_MODE) {
+    let part = format!("{file}.part");
+    let written = fs::write(&part, metrics.text()).and_then(|()| {
+        fs::set_permissions(&part, std::os::unix::fs::PermissionsExt::from_mode(STATUS_FILE_MODE))?;
+        fs::rename(&part, Path::new(file))
+    });
+    if let Err(error) = written {
         log(&format!("cannot write {file}: {error}"));
     }
 }
