@@ -67,7 +67,7 @@ impl Session {
     fn heartbeat(&mut self, now_ms: u64) -> bool {
         self.promises.record_heartbeat(now_ms);
         let safe_ms = self.hold.safe_ms(now_ms);
-        if now_ms + safe_ms > self.answered_ms + self.safe_ms {
+        if safe_ms > 0 && now_ms + safe_ms > self.answered_ms + self.safe_ms {
             (self.answered_ms, self.safe_ms) = (now_ms, safe_ms);
         }
         safe_ms > 0
