@@ -375,7 +375,7 @@ impl Server {
     /// Serves until a shutdown signal arrives.
     fn run(self) -> Result<(), Failure> {
         let services =
-            Services::new(&self.config, self.memory, self.signals.clone(), self.certificates, self.peers.guard())?;
+            Services::new(&self.config, self.memory, self.signals.clone(), self.certificates, self.peers.pages())?;
         let mut threads = Threads::new(&self.node, settings(&self.config), self.signals.stopping.clone());
         let clients = threads.start("api", services.for_clients())?;
         // Probes and peer HTTP requests get their own threads, so that client load cannot starve them.
@@ -403,7 +403,7 @@ impl Server {
             members::begin_catching_up(&self.config, &self.peers, &handle);
             let prepare = async {
                 // If the initial corruption check is on, compare this member's data with the voters' first.
-                corruption::before_serving(&handle, self.peers.guard(), &self.config).await?;
+                corruption::before_serving(&handle, self.peers.pages(), &self.config).await?;
                 root_user::ensure_auth(&handle, services.passwords(), &self.config).await
             };
             tokio::select! {
@@ -447,7 +447,7 @@ impl Server {
 
 /// Starts the main thread's tasks that follow the member's status.
 fn spawn_monitors(node: &Node, peers: &Peers, handle: Handle, config: &Config) {
-    corruption::start(&handle, peers.guard(), config);
+    corruption::start(&handle, peers.pages(), config);
     staleness::enforce(&handle, config.read_replica_max_staleness);
     tokio::task::spawn_local(catch_up::track(handle.clone(), config.election_timeout));
     tokio::task::spawn_local(log_when_ready(handle.clone(), config.clone()));

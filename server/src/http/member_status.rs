@@ -110,7 +110,7 @@ impl StatusProbe {
     async fn get<M: Message + Default>(&self, member: &Member, path: &str) -> Result<Option<M>, String> {
         let mut last_error = "the member has no address".to_owned();
         for url in &member.peer_urls {
-            match self.shared.peer_guard.http_get(member.id, url, path).await.and_then(|response| parse(&response)) {
+            match self.shared.peer_pages.http_get(member.id, url, path).await.and_then(|response| parse(&response)) {
                 Ok(body) => return Ok(body),
                 Err(error) => last_error = format!("peer URL {url}: {error}"),
             }

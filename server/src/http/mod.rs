@@ -55,7 +55,7 @@ pub use self::{
     access::Access, call_metrics::MethodLabels, member_status::StatusProbe, second_opinion::PeerProber,
     starting::Starting,
 };
-use crate::peer::{Guard, announcement::Announcement};
+use crate::peer::{PeerPages, announcement::Announcement};
 
 /// Timeout for a health check's read: etcd's request timeout of 5 s plus two default election timeouts.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
@@ -83,7 +83,7 @@ pub struct Shared {
     /// The member compacts history by itself.
     pub compacts_history: bool,
     /// Keeps the pages that are meant for members from other callers.
-    pub peer_guard: Arc<Guard>,
+    pub peer_pages: Arc<PeerPages>,
     pub lock_clients: Arc<conclave_api::LockDirectory>,
     pub health: Checks,
     pub hashing: HashLocks,
@@ -189,7 +189,7 @@ impl Http {
         if parts.method != Method::GET {
             return not_allowed();
         }
-        if page.is_for_members() && !Box::pin(self.shared.peer_guard.allows_request(&parts.headers)).await {
+        if page.is_for_members() && !Box::pin(self.shared.peer_pages.allows_request(&parts.headers)).await {
             return plain(StatusCode::FORBIDDEN, "authentication is on, so only members may use this page\n");
         }
         match page.kind {

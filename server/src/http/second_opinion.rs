@@ -17,7 +17,7 @@ use conclave_storage::types::ClusterId;
 use http::{Response, StatusCode};
 
 use super::{member_status::query_for, plain, reply};
-use crate::peer::Guard;
+use crate::peer::PeerPages;
 
 pub(super) const PATH: &str = "/members/probe";
 
@@ -40,7 +40,7 @@ fn parse_question(query: &str) -> Option<Question> {
 }
 
 /// Asks other members on their peer ports.
-pub struct PeerProber(pub Arc<Guard>);
+pub struct PeerProber(pub Arc<PeerPages>);
 
 impl PeerClient for PeerProber {
     fn ask(&self, cluster: ClusterId, member: Member, question: Question) -> Pin<Box<dyn Future<Output = Opinion>>> {
@@ -49,10 +49,10 @@ impl PeerClient for PeerProber {
             .append_pair("check", &question.check)
             .append_pair("revision", &question.revision.to_string())
             .finish();
-        let guard = Arc::clone(&self.0);
+        let pages = Arc::clone(&self.0);
         Box::pin(async move {
             for url in &member.peer_urls {
-                let response = guard.http_get(member.id, url, &format!("{PATH}?{query}")).await;
+                let response = pages.http_get(member.id, url, &format!("{PATH}?{query}")).await;
                 if let Some(opinion) = response.ok().as_deref().and_then(parse_opinion) {
                     return opinion;
                 }

@@ -45,7 +45,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
             expects_auth: false,
             requires_peer_certificates: false,
             compacts_history: true,
-            peer_guard: Arc::new(crate::peer::Guard::in_test()),
+            peer_pages: Arc::new(crate::peer::PeerPages::in_test()),
             lock_clients: Arc::default(),
             health: Checks::default(),
             hashing: Default::default(),

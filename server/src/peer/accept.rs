@@ -1,6 +1,6 @@
 //! Serves inbound peer connections and passes their messages to Raft.
 //!
-//! A connection starts with a hello. The *guard* (`guard`) checks that it comes from a member. The *gate*
+//! A connection starts with a hello. The *guard* (`node::peers::guard`) checks that it comes from a member. The *gate*
 //! (`node::peers::admission`) then validates it and records the peer's *incarnation*, the random number that identifies
 //! its data directory. The peer sends messages and pings, and this end sends only pongs and the guard's rosters. Join
 //! requests, challenges and snapshots have their own exchanges.
@@ -19,20 +19,20 @@ use conclave_node::{
     peers::{
         admission::Admitted,
         handshake::{Purpose, Rejection},
+        pass::PassKey,
     },
     runtime::stats::Stats,
 };
 use conclave_replica::raft::message::Message;
-use conclave_storage::types::{LogIndex, MemberId};
+use conclave_storage::types::LogIndex;
 use conclave_wire::conclave::peer::v1::{self as pb, frame};
 use tokio::{net::TcpStream, sync::mpsc};
 
 use super::{
+    challenge::SocketChallenger,
     convert::{self, is_valid_route},
-    guard::Verdict,
     join,
     listener::{PeerConnection, Wire},
-    pass::PassKey,
     snapshot,
     start::{HELLO_OR_JOIN_TIMEOUT, HELLO_TIMEOUT, POLL_INTERVAL, PeerContext, poll_ticker},
     stream::{self, ReadEnd, WriteEnd},
@@ -160,20 +160,10 @@ impl Inbound {
     }
 
     /// Passes a member's hello through the guard and the gate, and replies.
-    async fn admit(&mut self, context: &PeerContext, mut hello: pb::Hello) -> Result<Option<Caller>, WireError> {
-        let verdict = context.guard.check(MemberId(hello.member), &hello.pass).await;
-        if context.guard.is_on() {
-            // Even a real member may advertise an address that it has lost.
-            hello.peer_urls.clear();
-        }
-
-        let own_last_index = context.transport.last();
-        let decision = match verdict {
-            Verdict::Refused => context.gate.refuse_unproven(&hello, own_last_index),
-            Verdict::Proven | Verdict::Tolerated => context.gate.validate_hello(&hello, own_last_index),
-        };
-        let decision = match decision {
-            Ok(decision) => decision,
+    async fn admit(&mut self, context: &PeerContext, hello: pb::Hello) -> Result<Option<Caller>, WireError> {
+        let PeerContext { guard, gate, transport, tls, .. } = context;
+        let (decision, unchecked_pass) = match guard.admit(&SocketChallenger(tls), gate, transport, hello).await {
+            Ok(outcome) => outcome,
             Err(error) => {
                 tracing::error!(target: "conclave", %error, "rejected peer because its incarnation cannot be saved");
                 return Ok(None);
@@ -190,7 +180,6 @@ impl Inbound {
                 }
                 // The member is up, so dial it without waiting for the backoff.
                 context.request_redial(admitted.member());
-                let unchecked_pass = (verdict == Verdict::Tolerated).then_some(hello.pass);
                 Ok(Some(Caller { admitted, purpose, unchecked_pass }))
             }
             Err((member, rejection)) => {
@@ -211,7 +200,7 @@ impl Inbound {
                 () = context.guard.until_on() => {}
                 outcome = &mut receiving => return outcome,
             }
-            if !context.guard.confirm(caller.admitted.member(), &pass).await {
+            if !context.guard.confirm(&SocketChallenger(&context.tls), caller.admitted.member(), &pass).await {
                 context.log_rejection(caller.admitted.member(), Rejection::Unproven);
                 return Ok(());
             }

@@ -224,7 +224,7 @@ pub(super) async fn connect_and_handshake(
     url: &str,
     purpose: Purpose,
 ) -> Result<(Admitted, Reader<ReadEnd>, WriteEnd), DialError> {
-    let (read, mut write) = connect_stream(context.guard.tls(), url).await?;
+    let (read, mut write) = connect_stream(&context.tls, url).await?;
     let mut reader = Reader::new(read);
     let admission = handshake(context, target, url, purpose, &mut reader, &mut write);
     let peer = tokio::time::timeout(HELLO_TIMEOUT, admission).await.map_err(|_| WireError::TimedOut)??;

@@ -3,7 +3,7 @@
 //! A member asks twice. The first request looks up its ID by its peer URLs. The second carries a *claim*: that ID, and
 //! the incarnation that identifies its new data directory. On the wire, 0 stands for an absent ID or incarnation.
 //!
-//! A guarded cluster (`guard`) challenges the caller at its peer URL. If that fails, it accepts no claim, and its
+//! A guarded cluster (`node::peers::guard`) challenges the caller at its peer URL. If that fails, it accepts no claim, and its
 //! response lists no members.
 
 use std::{sync::Arc, time::Duration};
@@ -11,7 +11,10 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use conclave_net::tls::Dialer;
 use conclave_node::{
-    peers::handshake::{self, Rejection},
+    peers::{
+        handshake::{self, Rejection},
+        pass::{PassKey, Route},
+    },
     startup::join::{JoinGrant, JoinRequest, JoinResponse},
 };
 use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
@@ -24,10 +27,11 @@ use tokio::{
 };
 
 use super::{
-    MAX_UNAUTHENTICATED, accept, dial,
+    MAX_UNAUTHENTICATED, accept,
+    challenge::SocketChallenger,
+    dial,
     listener::{self, PeerPort},
-    pass::{PassKey, Route},
-    start::{HELLO_OR_JOIN_TIMEOUT, JoinHandler, PeerContext},
+    start::{HELLO_OR_JOIN_TIMEOUT, PeerContext},
 };
 
 /// The responder's usual wait for a leader, plus a margin for the network.
@@ -67,7 +71,7 @@ pub async fn request_join_with_proof(
             .push((socket.try_clone().map_err(|error| format!("cannot listen for peers: {error}"))?, acceptor.clone()));
     }
 
-    let key = PassKey::random();
+    let key = PassKey::new(rand::random());
     let pass = key.issue(Route::JOIN);
     let tasks = LocalSet::new();
     // The listener is never told to stop. It ends when `tasks` is dropped.
@@ -113,7 +117,9 @@ pub(super) async fn answer(context: &PeerContext, hello: pb::Hello) -> pb::Hello
     let program = handshake::check_program(hello.protocol, hello.level);
     let request = hello.join.and_then(request_from_proto);
     let (decision, response) = match (program, request, context.join_handler.get()) {
-        (Ok(()), Some(request), Some(handler)) => decide(context, handler, request, &hello.pass).await,
+        (Ok(()), Some(request), Some(handler)) => {
+            context.guard.decide_join(&SocketChallenger(&context.tls), handler, request, &hello.pass).await
+        }
         (Err(rejection), ..) => {
             context.log_rejection(MemberId(hello.member), rejection);
             (program, JoinResponse::Unavailable)
@@ -124,40 +130,6 @@ pub(super) async fn answer(context: &PeerContext, hello: pb::Hello) -> pb::Hello
     // The caller has no use for the end of this member's log.
     let reply = handshake::reply(context.gate.identity(), LogIndex(0), decision, None);
     pb::HelloReply { join: Some(response_to_proto(response)), ..reply }
-}
-
-/// Passes a request to `handler`, as far as the guard allows.
-async fn decide(
-    context: &PeerContext,
-    handler: &JoinHandler,
-    request: JoinRequest,
-    pass: &Bytes,
-) -> (Result<(), Rejection>, JoinResponse) {
-    let guard = &context.guard;
-    let is_claim = request.claim.is_some();
-    // The handler accepts a claim only for the member that has the request's URLs.
-    if is_claim
-        && (!guard.demands_proof().await || guard.confirm_join(pass, |url| request.peer_urls.contains(url)).await)
-    {
-        return (Ok(()), handler(request).await);
-    }
-
-    // The lookup comes first, because it brings the member list up to date. The caller may spell its URLs differently
-    // from that list, so every address is challenged.
-    let response = handler(JoinRequest { claim: None, ..request }).await;
-    if !is_claim && (!guard.demands_proof().await || guard.confirm_join(pass, |_| true).await) {
-        return (Ok(()), response);
-    }
-
-    let nobody = JoinGrant { initial_members: Vec::new(), members: Vec::new() };
-    let without_members = match response {
-        JoinResponse::Expected { member, .. } => JoinResponse::Expected { member, join_grant: nobody },
-        JoinResponse::Unknown(_) => JoinResponse::Unknown(Vec::new()),
-        // The caller itself may have claimed the ID, in a request whose response was lost.
-        JoinResponse::AlreadyClaimed(_) if is_claim => JoinResponse::Unavailable,
-        JoinResponse::AlreadyClaimed(_) | JoinResponse::Unavailable => response,
-    };
-    (Err(Rejection::Unproven), without_members)
 }
 
 /// Decodes a received request. Returns `None` if it has an incomplete claim or no address.

@@ -15,7 +15,7 @@
 //! - *Every peer is validated.* Both ends call the pure function `handshake::validate` before reading any frame
 //!   (`tests::handshake` covers every mismatch).
 //! - *With authentication, only members are admitted.* A caller without a peer certificate must be confirmed at its
-//!   address in the member list before it can affect a member that has served ([`Guard`]; `tests::guard`).
+//!   address in the member list before it can affect a member that has served (`node::peers::guard`; `tests::guard`).
 //! - *A peer is recorded before it is admitted.* Its incarnation is on disk before the first frame is read or sent.
 //!   Only [`Gate`] creates an [`Admitted`], after the sync (test `an_incarnation_is_persisted_before_admission`).
 //! - *A first start checks with the initial members.* Raft starts in a new data directory only after enough of them
@@ -67,12 +67,11 @@ mod socket;
 mod stream;
 mod wire;
 
+mod challenge;
 mod dial;
-mod guard;
 mod join;
 mod pages;
-mod pass;
-pub(crate) mod seeds;
+mod seeds;
 mod snapshot;
 
 mod accept;
@@ -88,8 +87,8 @@ mod tests;
 
 pub use self::{
     convert::{message_from_proto, message_to_proto},
-    guard::Guard,
     join::{request_join, request_join_with_proof},
+    pages::PeerPages,
     socket::connect,
     start::{HttpConnection, Peers, PeersConfig, Timing},
     wire::{MAX_FRAME, WireError},

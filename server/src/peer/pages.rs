@@ -1,38 +1,42 @@
-//! Requests between members for the HTTP pages of the peer port. A header carries the caller's ID and pass (`pass`).
+//! Requests between members for the HTTP pages of the peer port. A header carries the caller's ID and pass.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
-use conclave_net::url::Endpoint;
+use conclave_net::{tls::Dialer, url::Endpoint};
+use conclave_node::peers::guard::{Guard, Verdict};
 use conclave_storage::types::MemberId;
 use http::HeaderMap;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::{
-    guard::{Guard, Verdict},
-    socket::connect,
-};
+use super::{challenge::SocketChallenger, socket::connect};
 
 /// Real responses are far smaller.
 const MAX_RESPONSE_BYTES: u64 = 256 << 10;
 /// Its value is `MEMBER.PASS`, in hexadecimal and base64.
 const PASS_HEADER: &str = "conclave-pass";
 
-impl Guard {
+/// Requests other members' pages, and checks the requests for this member's.
+pub struct PeerPages {
+    pub(super) guard: Arc<Guard>,
+    pub(super) tls: Arc<Dialer>,
+}
+
+impl PeerPages {
     /// Fetches a page from `member` at `url`. Returns the whole response, including its head. The caller sets the
     /// timeout.
     pub(crate) async fn http_get(&self, member: MemberId, url: &str, path: &str) -> Result<Vec<u8>, String> {
         let endpoint = Endpoint::parse(url)?;
         let host = endpoint.server_name();
-        let pass = format!("{:x}.{}", self.member().0, BASE64.encode(self.pass_for(member, url)));
+        let pass = format!("{:x}.{}", self.guard.member().0, BASE64.encode(self.guard.pass_for(member, url)));
         let request =
             format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n{PASS_HEADER}: {pass}\r\nconnection: close\r\n\r\n");
 
         let response = async {
-            let stream = connect(self.tls().local(), &endpoint).await?;
+            let stream = connect(self.tls.local(), &endpoint).await?;
             if endpoint.tls() {
-                exchange(self.tls().connect(&host, stream).await?, &request).await
+                exchange(self.tls.connect(&host, stream).await?, &request).await
             } else {
                 exchange(stream, &request).await
             }
@@ -43,7 +47,7 @@ impl Guard {
     /// Returns whether a request with these headers may have a page that is meant for members.
     pub(crate) async fn allows_request(&self, headers: &HeaderMap) -> bool {
         let (member, pass) = read_pass(headers).unwrap_or((MemberId(0), Bytes::new()));
-        self.check(member, &pass).await != Verdict::Refused
+        self.guard.check(&SocketChallenger(&self.tls), member, &pass).await != Verdict::Refused
     }
 }
 
@@ -58,4 +62,21 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str
     let mut response = Vec::new();
     stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut response).await?;
     Ok(response)
+}
+
+#[cfg(test)]
+impl PeerPages {
+    /// Returns pages that refuse nobody.
+    pub(crate) fn in_test() -> Self {
+        use conclave_node::peers::{guard::GuardConfig, pass::PassKey, trust::Trust};
+
+        let config = GuardConfig {
+            cluster: conclave_storage::types::ClusterId(1),
+            member: MemberId(1),
+            requires_certificates: false,
+            table: tokio::sync::watch::channel(Default::default()).1,
+        };
+        let trust = Trust::new(MemberId(1), Default::default(), None, Vec::new());
+        Self { guard: Arc::new(Guard::new(config, PassKey::new([0; 32]), trust)), tls: Arc::default() }
+    }
 }

@@ -18,10 +18,14 @@ use std::{
 use conclave_net::tls;
 use conclave_node::{
     datadir::KnownPeers,
+    handle::Handle,
     peers::{
         admission::{Gate, HandshakeStatus, Handshakes},
+        guard::{Guard, GuardConfig, SETTLING_TIME},
         handshake::{LocalIdentity, Purpose, Rejection},
         membership::MemberList,
+        pass::PassKey,
+        seeds::SeedSearch,
         transport::{Lane, Transport},
         trust::Trust,
     },
@@ -43,9 +47,9 @@ use tokio::{
 use super::{
     MAX_UNAUTHENTICATED, accept,
     dial::{self, Target},
-    guard::{Guard, GuardConfig, SETTLING_TIME},
     listener::{self, PeerConnection, PeerPort},
-    snapshot,
+    pages::PeerPages,
+    seeds, snapshot,
 };
 
 /// Handshake timeout.
@@ -115,7 +119,6 @@ impl PeersConfig {
             cluster: self.identity.cluster,
             member: self.identity.member,
             requires_certificates: self.requires_certificates,
-            tls: Arc::clone(&self.tls),
             table: transport.member_list(),
         }
     }
@@ -143,6 +146,7 @@ pub(super) struct PeerContext {
     pub(super) transport: Transport,
     pub(super) timing: Timing,
     pub(super) guard: Arc<Guard>,
+    pub(super) tls: Arc<tls::Dialer>,
     pub(super) join_handler: Arc<OnceLock<JoinHandler>>,
     pub(super) connections: ActiveConnections,
     /// Notified when a peer advertises new addresses.
@@ -188,7 +192,9 @@ impl PeerContext {
 
         let mut trust = self.guard.follow_trust();
         loop {
-            self.follow_guard();
+            if let Err(error) = self.guard.update_gate(&self.gate) {
+                tracing::warn!(target: "conclave", %error, "cannot save the members' addresses in known-peers");
+            }
             self.update_dialers();
             tokio::select! {
                 // An error means that all senders were dropped.
@@ -199,17 +205,6 @@ impl PeerContext {
                 Ok(()) = trust.changed() => {}
                 () = self.addresses_changed.notified() => {}
             }
-        }
-    }
-
-    /// Stores the newest roster and the departures, and forgets the addresses from hellos while the guard is on.
-    fn follow_guard(&self) {
-        let roster = self.guard.roster().filter(|_| self.guard.is_on());
-        if roster.is_some() {
-            self.gate.confine_to(self.guard.trusted());
-        }
-        if let Err(error) = self.gate.save_trust(roster, self.guard.update_departed()) {
-            tracing::warn!(target: "conclave", %error, "cannot save the members' addresses in known-peers");
         }
     }
 
@@ -338,7 +333,7 @@ impl ActiveConnection {
 /// The running peer transport.
 pub struct Peers {
     gate: Arc<Gate<RealIo>>,
-    guard: Arc<Guard>,
+    pages: Arc<PeerPages>,
     transport: Transport,
     threads: [JoinHandle<()>; 2],
     stop: watch::Sender<bool>,
@@ -384,8 +379,8 @@ impl Peers {
 
         let trust =
             Trust::new(local, config.members_at_join.clone(), known.roster().cloned(), known.departed().to_vec());
-        let guard = Arc::new(Guard::new(guard_config, trust));
-        let shared_guard = Arc::clone(&guard);
+        let guard = Arc::new(Guard::new(guard_config, PassKey::new(rand::random()), trust));
+        let pages = Arc::new(PeerPages { guard: Arc::clone(&guard), tls: Arc::clone(&config.tls) });
         let gate = Arc::new(Gate::new(config.identity, config.role, initial_members, config.members_at_join, known));
         let shared_join_handler = Arc::clone(&join_handler);
         let shared_gate = Arc::clone(&gate);
@@ -395,7 +390,8 @@ impl Peers {
                 gate: shared_gate,
                 transport: shared_transport,
                 timing: config.timing,
-                guard: shared_guard,
+                guard,
+                tls: config.tls,
                 join_handler: shared_join_handler,
                 connections: ActiveConnections::default(),
                 addresses_changed: Notify::new(),
@@ -408,7 +404,7 @@ impl Peers {
         })?;
         Ok(Self {
             gate,
-            guard,
+            pages,
             transport,
             threads: [listener, thread],
             stop,
@@ -430,10 +426,16 @@ impl Peers {
         &self.gate
     }
 
-    /// Returns the guard, through which members request and serve the HTTP pages of the peer port.
     #[must_use]
-    pub fn guard(&self) -> &Arc<Guard> {
-        &self.guard
+    pub fn pages(&self) -> &Arc<PeerPages> {
+        &self.pages
+    }
+
+    /// Returns the task that looks for the cluster at `urls` while this member reaches no leader.
+    pub(crate) fn search_seeds(&self, handle: Handle, urls: &[String]) -> impl Future<Output = ()> + use<> {
+        let PeerPages { guard, tls } = &*self.pages;
+        let search = SeedSearch::new(Arc::clone(guard), handle, self.transport.clone(), urls);
+        seeds::search(search, Arc::clone(guard), Arc::clone(tls))
     }
 
     /// Returns whether this member's log has ever held an entry.

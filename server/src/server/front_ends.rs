@@ -67,8 +67,8 @@ pub(super) fn metrics(Config { front_ends, .. }: &Config) -> FrontEndMetrics {
     }
 }
 
-pub(super) fn registry(config: &Config, peer_guard: &Arc<crate::peer::Guard>) -> Result<Arc<Registry>, String> {
-    Ok(Arc::new(Registry::new(registry_options(config)?).with_peers(Arc::new(PeerProber(Arc::clone(peer_guard))))))
+pub(super) fn registry(config: &Config, peer_pages: &Arc<crate::peer::PeerPages>) -> Result<Arc<Registry>, String> {
+    Ok(Arc::new(Registry::new(registry_options(config)?).with_peers(Arc::new(PeerProber(Arc::clone(peer_pages))))))
 }
 
 fn registry_options(config: &Config) -> Result<Options, String> {

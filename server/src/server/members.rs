@@ -102,7 +102,7 @@ fn warn_of_ignored_peer_urls(config: &Config, local_id: MemberId, members: &[Mem
 /// Marks a member whose Raft has just started as behind, and looks for its cluster if it finds no leader.
 pub(super) fn begin_catching_up(config: &Config, peers: &Peers, handle: &Handle) {
     handle.readiness().set_catching_up(true);
-    tokio::task::spawn_local(peer::seeds::search(Arc::clone(peers.guard()), handle.clone(), config.seed_urls.clone()));
+    tokio::task::spawn_local(peers.search_seeds(handle.clone(), &config.seed_urls));
 }
 
 /// Completes when a peer reports that this member was removed or has a different incarnation.

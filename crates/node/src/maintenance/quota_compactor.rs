@@ -15,12 +15,10 @@
 //!   counts, so neither a wrong clock nor an outage shortens that (`ages_add_up_across_restarts`).
 //! - A learner or read replica compacts nothing.
 
-use std::path::Path;
-
 use conclave_replica::raft::{driver::Proposal, request::RequestToken};
 use conclave_state::mvcc::{ReadView, Savings};
 use conclave_storage::{
-    fs::RealIo,
+    fs::LogIo,
     types::{ClusterId, Revision},
 };
 use conclave_wire::conclave::raft::v1::{Compact, command::Kind};
@@ -78,17 +76,16 @@ impl Ages {
 }
 
 /// Decides when and how far to compact.
-pub(crate) struct QuotaCompactor {
-    data_dir: RealIo,
+pub(crate) struct QuotaCompactor<Io> {
+    data_dir: Io,
     ages: Ages,
     /// How far the history was examined, and the compacted revision from which that began.
     examined: Option<(Revision, Savings)>,
     next_proposal_ms: u64,
 }
 
-impl QuotaCompactor {
-    pub(crate) fn new(data_dir: &Path, cluster: ClusterId) -> Self {
-        let data_dir = RealIo::new(data_dir);
+impl<Io: LogIo> QuotaCompactor<Io> {
+    pub(crate) fn new(data_dir: Io, cluster: ClusterId) -> Self {
         let ages = Ages { samples: saved_ages(&data_dir, cluster).unwrap_or_default(), sampled_ms: None };
         Self { data_dir, ages, examined: None, next_proposal_ms: 0 }
     }
@@ -161,6 +158,8 @@ impl QuotaCompactor {
 
 #[cfg(test)]
 mod tests {
+    use conclave_storage::fs::RealIo;
+
     use super::*;
 
     /// Runs a process for `seconds`, with one revision a second after `first`.
@@ -186,13 +185,13 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut old_revisions = Vec::new();
         for first in [100, 200, 300, 400] {
-            let QuotaCompactor { data_dir, ages, .. } = QuotaCompactor::new(dir.path(), ClusterId(1));
+            let QuotaCompactor { data_dir, ages, .. } = QuotaCompactor::new(RealIo::new(dir.path()), ClusterId(1));
             let ages = run(ages.samples, first, 100);
             save_ages(&data_dir, ClusterId(1), &ages.samples).expect("the ages are saved");
             old_revisions.push(ages.old_revision());
         }
         assert_eq!(old_revisions, [None, None, Some(Revision(100)), Some(Revision(200))]);
-        assert_eq!(QuotaCompactor::new(dir.path(), ClusterId(2)).ages.samples, []);
+        assert_eq!(QuotaCompactor::new(RealIo::new(dir.path()), ClusterId(2)).ages.samples, []);
     }
 
     #[test]

@@ -65,7 +65,7 @@ pub enum Rejection {
     Removed,
     /// The cluster was created twice with the same ID, and the peer belongs to the other one. `admission` detects this.
     History,
-    /// The peer did not prove that it is the member that it names. The server's `peer::guard` decides this.
+    /// The peer did not prove that it is the member that it names. `guard` decides this.
     Unproven,
 }
 

@@ -1,6 +1,6 @@
 //! Decides whether callers of the peer port need proof, and which addresses belong to members.
 //!
-//! A member of a guarded cluster proves a caller by calling it back at a *trusted* address (`server::peer::guard`).
+//! A member of a guarded cluster proves a caller by calling it back at a *trusted* address (`guard`).
 //! Trusted addresses come from four places, and never from a hello:
 //!
 //! - this member's own member table;
@@ -19,7 +19,7 @@
 //!
 //! Flags are often years out of date, and an outsider may have taken over an address in them. Therefore:
 //!
-//! - A seed is asked only after [`SEED_DELAY`] without a leader, so an ordinary restart asks none.
+//! - A seed is asked only after [`SEED_DELAY`] without a connection to a leader, so an ordinary restart asks none.
 //! - A seed is not trusted if this member knows that a member has left that address, or that its ID was removed.
 //! - The seeds are forgotten once this member has caught up, because its table is then newer than its flags.
 
@@ -68,7 +68,7 @@ impl Trust {
     #[must_use]
     pub fn new(member: MemberId, members_at_join: Addresses, stored: Option<Roster>, departed: Vec<String>) -> Self {
         let in_roster = stored.iter().flat_map(|roster| roster.members.values());
-        let listed = members_at_join.values().chain(in_roster).flatten().cloned().collect();
+        let listed = in_roster.flatten().cloned().collect();
         Self { member, members_at_join, learned: stored, listed, departed, seeds: BTreeMap::new() }
     }
 
@@ -77,6 +77,9 @@ impl Trust {
         let listed: BTreeSet<String> = self.newest_members(table).values().flatten().cloned().collect();
         self.mark_listed(listed.iter());
 
+        // The join response may be newer than the table, so only a removal shows that one of its addresses was left.
+        let removed = self.members_at_join.extract_if(.., |member, _| table.removed.contains(member));
+        self.listed.extend(removed.flat_map(|(_, urls)| urls));
         for url in self.listed.difference(&listed).filter(|url| url.len() <= MAX_URL_BYTES) {
             self.departed.retain(|earlier| earlier != url);
             self.departed.push(url.clone());
@@ -276,6 +279,17 @@ mod tests {
         let mut restarted = Trust::new(MemberId(1), Addresses::new(), None, trust.departed().to_vec());
         restarted.set_seeds(&["d", "e", "f", "new"].map(str::to_owned), &[], &table);
         assert_eq!(restarted.seeds_to_ask(&table, SEED_DELAY), ["new"]);
+    }
+
+    #[test]
+    fn a_new_member_that_stops_before_it_has_caught_up_still_asks_the_current_members() {
+        let table = table(&INITIAL_MEMBERS, &[]);
+        let mut trust = Trust::new(MemberId(5), addresses(&[(1, "moved"), (4, "d"), (5, "e")]), None, Vec::new());
+        trust.follow(&table);
+
+        let mut restarted = Trust::new(MemberId(5), Addresses::new(), None, trust.departed().to_vec());
+        restarted.set_seeds(&["d", "moved"].map(str::to_owned), &[], &table);
+        assert_eq!(restarted.seeds_to_ask(&table, SEED_DELAY), ["d", "moved"]);
     }
 
     #[test]

@@ -78,6 +78,8 @@ pub(crate) struct Parts<Io: LogIo> {
     pub(crate) engine: Engine,
     pub(crate) log: LogStore<Io>,
     pub(crate) staging: Arc<Mutex<Staging<Io>>>,
+    /// The top level of the data directory.
+    pub(crate) root: Io,
     pub(crate) transport: Transport,
     pub(crate) config: NodeConfig,
     /// Whether another version of Conclave created the data directory.
@@ -184,7 +186,7 @@ fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
 pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftStartError> {
     let shared = Arc::new(shared(&parts));
     shared.load_storage_quota();
-    let Parts { identity, start, state, engine, log, staging, transport, config, is_upgraded } = parts;
+    let Parts { identity, start, state, engine, log, staging, root, transport, config, is_upgraded } = parts;
 
     let limits = limits(&config);
     let reader = log.reader();
@@ -230,7 +232,7 @@ pub(crate) fn assemble<Io: LogIo>(parts: Parts<Io>) -> Result<Replica<Io>, RaftS
         truncate_below: Arc::clone(&truncate_below),
         truncated_below: LogIndex(0),
     };
-    let reclaim = Reclaim::new(Arc::clone(&shared), engine.clone(), reader.clone(), truncate_below, &config);
+    let reclaim = Reclaim::new(Arc::clone(&shared), engine.clone(), reader.clone(), truncate_below, root, &config);
     let throttle = Arc::clone(&shared.throttle);
     let catch_up_reader = CatchUpReader { reader: reader.clone(), fetches, raft: Arc::clone(&events), throttle };
     Ok(Replica {

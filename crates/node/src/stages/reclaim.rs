@@ -84,7 +84,7 @@ pub(crate) struct Reclaim<Io: LogIo> {
     mass_expiry_is_due: bool,
     rewrite: Rewrite,
     /// `None` if the member has a retention flag.
-    quota_compactor: Option<QuotaCompactor>,
+    quota_compactor: Option<QuotaCompactor<Io>>,
 }
 
 struct ReleaseProgress {
@@ -143,10 +143,11 @@ impl<Io: LogIo> Reclaim<Io> {
         engine: Engine,
         reader: LogReader<Io>,
         truncate_below: Arc<TruncationIndex>,
+        data_dir: Io,
         config: &NodeConfig,
     ) -> Self {
         let quota_compactor =
-            config.compacts_near_quota.then(|| QuotaCompactor::new(&config.data_dir, shared.identity.cluster));
+            config.compacts_near_quota.then(|| QuotaCompactor::new(data_dir, shared.identity.cluster));
         Self {
             history_rewrite: ReclaimWork::new(&engine, config.reclaim_throttle),
             store_bytes: engine.logical_bytes(),

@@ -318,8 +318,19 @@ impl<V: Volume> Prepared<V> {
         // Recovery may have replaced the member list.
         transport.member_lists().publish(&state.read_view());
         let is_upgraded = stored.is_upgraded();
-        let parts =
-            Parts { identity, start, state, engine, log, staging, transport: transport.clone(), config, is_upgraded };
+        let root = dir.files(Area::Root, &config);
+        let parts = Parts {
+            identity,
+            start,
+            state,
+            engine,
+            log,
+            staging,
+            root,
+            transport: transport.clone(),
+            config,
+            is_upgraded,
+        };
         let replica = member::assemble(parts)?;
         if recovered_from_peers {
             // Tell the leader that this member's log is intact again.

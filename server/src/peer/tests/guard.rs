@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 use conclave_node::{
     peers::{
+        guard::SETTLING_TIME,
         handshake::{LocalIdentity, Purpose, hello, reply},
         membership::MemberList,
     },
@@ -23,7 +24,7 @@ use super::sockets::{
 };
 use crate::{
     listener::ListenSocket,
-    peer::{Timing, guard::SETTLING_TIME, request_join, request_join_with_proof},
+    peer::{Timing, request_join, request_join_with_proof},
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);

@@ -22,7 +22,7 @@ use conclave_storage::{
 };
 use tokio::task::JoinHandle;
 
-use crate::{config::Config, peer::Guard};
+use crate::{config::Config, peer::PeerPages};
 use comparison::Comparison;
 use decision::Decision;
 
@@ -37,12 +37,12 @@ const CURRENT_REVISION: Revision = Revision(0);
 ///
 /// # Errors
 /// Fails if the data differs at the same revision and this member does not agree with a majority.
-pub(crate) async fn before_serving(handle: &Handle, guard: &Arc<Guard>, config: &Config) -> Result<(), Failure> {
+pub(crate) async fn before_serving(handle: &Handle, pages: &Arc<PeerPages>, config: &Config) -> Result<(), Failure> {
     if !config.checks.initial {
         return Ok(());
     }
     // There is nothing to compare if this member is alone, or could not compute its own hash.
-    let Some(comparison) = Comparison::with_voters(handle, guard, CURRENT_REVISION, STARTUP_TIMEOUT).await else {
+    let Some(comparison) = Comparison::with_voters(handle, pages, CURRENT_REVISION, STARTUP_TIMEOUT).await else {
         return Ok(());
     };
     let revision = comparison.revision;
@@ -69,19 +69,19 @@ pub(crate) async fn before_serving(handle: &Handle, guard: &Arc<Guard>, config: 
 }
 
 /// Starts the periodic checks. Must be called within a `LocalSet`.
-pub(crate) fn start(handle: &Handle, guard: &Arc<Guard>, config: &Config) {
+pub(crate) fn start(handle: &Handle, pages: &Arc<PeerPages>, config: &Config) {
     // This task takes the member out of service if any check finds that its data differs, so it always runs.
-    fence::start(handle, guard, config);
+    fence::start(handle, pages, config);
     if !config.checks.periodic.is_zero() {
-        tokio::task::spawn_local(check_periodically(handle.clone(), Arc::clone(guard), config.checks.periodic));
+        tokio::task::spawn_local(check_periodically(handle.clone(), Arc::clone(pages), config.checks.periodic));
     }
     if let Some(interval) = config.checks.compacted {
-        tokio::task::spawn_local(check_compactions(handle.clone(), Arc::clone(guard), interval));
+        tokio::task::spawn_local(check_compactions(handle.clone(), Arc::clone(pages), interval));
     }
 }
 
 /// While this member leads, compares the members at the current revision.
-async fn check_periodically(handle: Handle, guard: Arc<Guard>, interval: Duration) {
+async fn check_periodically(handle: Handle, pages: Arc<PeerPages>, interval: Duration) {
     let mut non_voter_check = None;
     loop {
         tokio::time::sleep(interval).await;
@@ -89,7 +89,7 @@ async fn check_periodically(handle: Handle, guard: Arc<Guard>, interval: Duratio
             continue;
         }
 
-        let is_conclusive = compare_members(&handle, &guard, CURRENT_REVISION, &mut non_voter_check).await;
+        let is_conclusive = compare_members(&handle, &pages, CURRENT_REVISION, &mut non_voter_check).await;
         if is_conclusive {
             tracing::info!("finished peer corruption check");
         }
@@ -97,7 +97,7 @@ async fn check_periodically(handle: Handle, guard: Arc<Guard>, interval: Duratio
 }
 
 /// While this member leads, compares the members once at each new compacted revision.
-async fn check_compactions(handle: Handle, guard: Arc<Guard>, interval: Duration) {
+async fn check_compactions(handle: Handle, pages: Arc<PeerPages>, interval: Duration) {
     let mut non_voter_check = None;
     let mut checked = Revision::NEVER;
     loop {
@@ -108,7 +108,7 @@ async fn check_compactions(handle: Handle, guard: Arc<Guard>, interval: Duration
             continue;
         }
 
-        let is_conclusive = compare_members(&handle, &guard, compacted, &mut non_voter_check).await;
+        let is_conclusive = compare_members(&handle, &pages, compacted, &mut non_voter_check).await;
         if is_conclusive {
             tracing::info!(revision = compacted.0, "finished compaction hash check");
             checked = compacted;
@@ -128,14 +128,14 @@ fn is_leader(handle: &Handle) -> bool {
 /// alarm nor the next check.
 async fn compare_members(
     handle: &Handle,
-    guard: &Arc<Guard>,
+    pages: &Arc<PeerPages>,
     revision: Revision,
     non_voter_check: &mut Option<JoinHandle<()>>,
 ) -> bool {
     // A member clears its alarm when it exits to repair itself, which may happen during the comparison.
     // That alarm must not be raised again.
     let earlier_alarms = handle.alarms();
-    let Some(comparison) = Comparison::with_voters(handle, guard, revision, REQUEST_TIMEOUT).await else {
+    let Some(comparison) = Comparison::with_voters(handle, pages, revision, REQUEST_TIMEOUT).await else {
         return false;
     };
     let revision = comparison.revision;

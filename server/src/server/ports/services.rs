@@ -108,7 +108,7 @@ impl Services {
         memory: Budget,
         signals: Signals,
         certificates: Arc<Certificates>,
-        peer_guard: &Arc<crate::peer::Guard>,
+        peer_pages: &Arc<crate::peer::PeerPages>,
     ) -> Result<Self, String> {
         let new_call_metrics = || Arc::new(Calls::new(Method::ALL.len()).timed(config.http.extensive_metrics));
         let calls: Vec<_> = (0..crate::server::api_threads(config)).map(|_| new_call_metrics()).collect();
@@ -131,7 +131,7 @@ impl Services {
             expects_auth: config.expects_auth(),
             requires_peer_certificates: config.requires_peer_certificates(),
             compacts_history: config.compaction.is_automatic(config.quota_bytes),
-            peer_guard: Arc::clone(peer_guard),
+            peer_pages: Arc::clone(peer_pages),
             lock_clients: Arc::default(),
             health: Checks::default(),
             hashing: Default::default(),
@@ -141,7 +141,7 @@ impl Services {
             audit_counters,
             zookeeper: Default::default(),
             check_counters: (!config.health_checks.is_empty()).then(Arc::default),
-            registry: front_ends::registry(config, peer_guard)?,
+            registry: front_ends::registry(config, peer_pages)?,
             front_ends: front_ends::metrics(config),
             issuers: crate::oidc::start(&config.tokens.issuers, &config.data_dir)?,
         });

@@ -15,7 +15,7 @@ use conclave_storage::types::{ClusterId, MemberId, Revision};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::decision::{Decision, Sample, decide};
-use crate::peer::Guard;
+use crate::peer::PeerPages;
 
 /// This member's hash at a revision, and the hashes that other members have supplied so far.
 pub(super) struct Comparison {
@@ -26,7 +26,7 @@ pub(super) struct Comparison {
     voters: Voters,
     own: Sample,
     samples: BTreeMap<MemberId, Sample>,
-    guard: Arc<Guard>,
+    pages: Arc<PeerPages>,
     timeout: Duration,
 }
 
@@ -35,7 +35,7 @@ impl Comparison {
     /// other member or no local hash.
     pub(super) async fn with_voters(
         handle: &Handle,
-        guard: &Arc<Guard>,
+        pages: &Arc<PeerPages>,
         revision: Revision,
         timeout: Duration,
     ) -> Option<Self> {
@@ -56,7 +56,7 @@ impl Comparison {
             members,
             own,
             samples: [(status.member, own)].into(),
-            guard: Arc::clone(guard),
+            pages: Arc::clone(pages),
             timeout,
         };
         comparison.collect(Voters::contains).await;
@@ -77,7 +77,7 @@ impl Comparison {
             let id = format!("{:x}", member.id.0);
             tracing::error!(member = %id, revision = self.revision.0, "a member's data differs from the voters'");
             let accepted = |response: &str| body(response).map(drop);
-            if let Err(reason) = get(&self.guard, member, "/members/hashkv?verify", self.timeout, accepted).await {
+            if let Err(reason) = get(&self.pages, member, "/members/hashkv?verify", self.timeout, accepted).await {
                 tracing::error!(member = %id, reason, "cannot ask the member to verify its data; stop or replace it");
             }
         }
@@ -93,11 +93,11 @@ impl Comparison {
         for member in self.members.iter().filter(|member| member.id != self.local && is_wanted(&self.voters, member.id))
         {
             let member = member.clone();
-            let guard = Arc::clone(&self.guard);
+            let pages = Arc::clone(&self.pages);
             calls.spawn(async move {
                 let path = format!("/members/hashkv?revision={revision}{role}");
                 let parse = |response: &str| parse_sample(response, cluster.0, member.id, revision);
-                (member.id, get(&guard, &member, &path, timeout, parse).await)
+                (member.id, get(&pages, &member, &path, timeout, parse).await)
             });
         }
 
@@ -116,7 +116,7 @@ impl Comparison {
 
 /// Requests `path` from each of the member's addresses until `parse` accepts a response.
 async fn get<T>(
-    guard: &Guard,
+    pages: &PeerPages,
     member: &Member,
     path: &str,
     timeout: Duration,
@@ -125,7 +125,7 @@ async fn get<T>(
     let attempts = async {
         let mut last_error = "the member has no address".to_owned();
         for url in &member.peer_urls {
-            match guard
+            match pages
                 .http_get(member.id, url, path)
                 .await
                 .and_then(|response| parse(&String::from_utf8_lossy(&response)))

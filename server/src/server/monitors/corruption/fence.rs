@@ -19,7 +19,7 @@ use conclave_state::{
 use conclave_storage::engine;
 
 use super::{CURRENT_REVISION, Comparison, Decision, REQUEST_TIMEOUT};
-use crate::{config::Config, peer::Guard};
+use crate::{config::Config, peer::PeerPages};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after an inconclusive comparison is random within this range. A member hashes for one peer at a time, so
@@ -32,9 +32,9 @@ const CLEAR_TIMEOUT: Duration = Duration::from_secs(5);
 /// fetches a snapshot.
 ///
 /// Must be called before the client listeners open.
-pub(super) fn start(handle: &Handle, guard: &Arc<Guard>, config: &Config) {
+pub(super) fn start(handle: &Handle, pages: &Arc<PeerPages>, config: &Config) {
     let handle = handle.clone();
-    let guard = Arc::clone(guard);
+    let pages = Arc::clone(pages);
     let marker = diverged_marker(&config.data_dir);
     let heals = config.checks.heals;
 
@@ -45,7 +45,7 @@ pub(super) fn start(handle: &Handle, guard: &Arc<Guard>, config: &Config) {
         tokio::select! {
             // Another check has found the difference.
             () = readiness.wait_for(|now| now.integrity == Integrity::Diverged) => {}
-            () = until_outvoted(&handle, &guard) => readiness.set_integrity(Integrity::Diverged),
+            () = until_outvoted(&handle, &pages) => readiness.set_integrity(Integrity::Diverged),
         }
         tracing::error!(marker = %marker.display(), "this member's data differs from the majority's; not serving clients");
         let marked = write_marker(&marker).inspect_err(|error| tracing::error!(%error, "cannot write the marker file"));
@@ -87,7 +87,7 @@ fn own_alarm(handle: &Handle) -> Alarm {
 /// - Its hash matched the majority's. An alarm that stays raised does not make it a suspect again.
 /// - There is no other voter to compare with.
 /// - It is a voter, and no alarm names it.
-async fn until_outvoted(handle: &Handle, guard: &Arc<Guard>) {
+async fn until_outvoted(handle: &Handle, pages: &Arc<PeerPages>) {
     let readiness = handle.readiness();
     let alarm = own_alarm(handle);
     readiness.wait_for(|now| now.replay == Replay::Done).await;
@@ -113,7 +113,7 @@ async fn until_outvoted(handle: &Handle, guard: &Arc<Guard>) {
         }
 
         readiness.set_integrity(Integrity::Unverified);
-        let comparison = Comparison::with_voters(handle, guard, CURRENT_REVISION, REQUEST_TIMEOUT).await;
+        let comparison = Comparison::with_voters(handle, pages, CURRENT_REVISION, REQUEST_TIMEOUT).await;
         match comparison.as_ref().map(Comparison::decision) {
             Some(Decision::Corrupt(members)) if members.contains(&alarm.member) => return,
             // In each of these cases a majority agrees, and this member does not differ from it.

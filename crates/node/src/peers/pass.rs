@@ -6,32 +6,29 @@
 //! A pass is an HMAC of its [`Route`], under a key that never leaves the process. It is thus valid at one receiver only.
 //! A member that receives a pass, or relays a challenge, gains nothing that it could show to a third.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use conclave_net::tls::Dialer;
 use conclave_replica::raft::message::PEER_PROTOCOL as PROTOCOL;
 use conclave_storage::types::{ClusterId, MemberId};
 use conclave_wire::conclave::peer::v1 as pb;
-use futures::{StreamExt, stream::FuturesUnordered};
 use ring::hmac;
 
-use super::dial;
-
-/// Less than the time for which the caller waits for the reply to its hello.
-const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Carries challenges to other processes: over sockets in the server, and over its own network in the simulator.
+pub trait Challenger {
+    /// Sends `challenge` to each of `urls`. Returns whether one of the replies confirms it.
+    fn is_confirmed(&self, urls: &[String], challenge: &pb::Hello) -> impl Future<Output = bool>;
+}
 
 /// The member that issues a pass, and the one that it is for.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Route {
-    pub(super) cluster: ClusterId,
-    pub(super) from: MemberId,
-    pub(super) to: MemberId,
+pub struct Route {
+    pub cluster: ClusterId,
+    pub from: MemberId,
+    pub to: MemberId,
 }
 
 impl Route {
     /// A member that asks to join knows no IDs yet.
-    pub(super) const JOIN: Self = Self { cluster: ClusterId(0), from: MemberId(0), to: MemberId(0) };
+    pub const JOIN: Self = Self { cluster: ClusterId(0), from: MemberId(0), to: MemberId(0) };
 
     fn to_bytes(self) -> Vec<u8> {
         [self.cluster.0, self.from.0, self.to.0].map(u64::to_le_bytes).concat()
@@ -40,18 +37,22 @@ impl Route {
 
 /// Issues passes, and answers challenges about them.
 #[derive(Clone)]
-pub(super) struct PassKey(hmac::Key);
+pub struct PassKey(hmac::Key);
 
 impl PassKey {
-    pub(super) fn random() -> Self {
-        Self(hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()))
+    /// `secret` must be random.
+    #[must_use]
+    pub fn new(secret: [u8; 32]) -> Self {
+        Self(hmac::Key::new(hmac::HMAC_SHA256, &secret))
     }
 
-    pub(super) fn issue(&self, route: Route) -> Bytes {
+    #[must_use]
+    pub fn issue(&self, route: Route) -> Bytes {
         Bytes::copy_from_slice(hmac::sign(&self.0, &route.to_bytes()).as_ref())
     }
 
-    pub(super) fn answer(&self, challenge: &pb::Hello) -> pb::HelloReply {
+    #[must_use]
+    pub fn answer(&self, challenge: &pb::Hello) -> pb::HelloReply {
         // A challenge travels in the opposite direction to its pass.
         let route = Route {
             cluster: ClusterId(challenge.cluster),
@@ -64,7 +65,7 @@ impl PassKey {
 }
 
 /// Returns whether the process at one of `urls` confirms that it issued `pass` for `route`.
-pub(super) async fn challenge(tls: &Dialer, urls: &[String], route: Route, pass: &Bytes) -> bool {
+pub(super) async fn challenge(challenger: &impl Challenger, urls: &[String], route: Route, pass: &Bytes) -> bool {
     if pass.len() != ring::digest::SHA256_OUTPUT_LEN {
         return false;
     }
@@ -77,17 +78,5 @@ pub(super) async fn challenge(tls: &Dialer, urls: &[String], route: Route, pass:
         pass: pass.clone(),
         ..pb::Hello::default()
     };
-
-    let mut replies = FuturesUnordered::new();
-    for url in urls {
-        replies.push(dial::ask(tls, url, &hello, CHALLENGE_TIMEOUT));
-    }
-    while let Some(reply) = replies.next().await {
-        match reply {
-            Ok(reply) if reply.confirmed => return true,
-            Ok(_) => {}
-            Err(error) => tracing::debug!(target: "conclave", error, "a challenge was not answered"),
-        }
-    }
-    false
+    challenger.is_confirmed(urls, &hello).await
 }
