@@ -4,7 +4,6 @@
 use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
-use conclave_node::startup::join::JoinRequest;
 use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{
     error::Error,
@@ -21,6 +20,7 @@ use rand::RngExt;
 
 use super::{
     commands,
+    guard::JoinCall,
     observation::{Call, ClientResponse, Observation, Op, PastRead, Renewed, Watch},
     oracle::{all_keys, collect, hashed},
     schedule::{Task, Thread},
@@ -79,7 +79,7 @@ pub(super) enum ClientRequest {
         op: Op,
     },
     /// A new member's join request. A successful claim is recorded in the log.
-    Join(JoinRequest),
+    Join(JoinCall),
 }
 
 /// The requester that waits for a response.
@@ -139,7 +139,7 @@ impl Pending {
     pub(super) fn is_change(&self) -> bool {
         match &self.query {
             ClientRequest::Write(write) => state::changes_membership(&write.command),
-            ClientRequest::Join(request) => request.claim.is_some(),
+            ClientRequest::Join(call) => call.request.claim.is_some(),
             _ => false,
         }
     }
@@ -207,6 +207,7 @@ impl World {
         let revision = self.checker.committed().position().revision;
         let command = commands::random(&mut self.rng, &mut self.leases, op, revision);
         let command = self.mix_in_registry_writes(command);
+        let command = self.mix_in_history(command, op);
         let repeats = matches!(command, Kind::Put(_) | Kind::PutNumbered(_)) && self.rng.random_bool(0.5);
         let idempotency = if repeats { Bytes::from(format!("request {op}")) } else { Bytes::new() };
         self.call_write(client, member, Write { op, command, idempotency, caller: None, attempts: 0 });

@@ -12,7 +12,7 @@ use conclave_state::{
     mvcc::{Change, KeyRange, Position},
     state::BootstrapParams,
 };
-use conclave_storage::types::{LeaseId, LogIndex, Revision};
+use conclave_storage::types::{LeaseId, LogIndex, MemberId, Revision};
 use conclave_wire::{conclave::raft::v1 as entry, mvccpb::KeyValue};
 use prost::Message as _;
 
@@ -46,6 +46,10 @@ pub struct True {
 impl True {
     pub(super) fn command(&self) -> Option<&entry::command::Kind> {
         self.entry.as_ref()?.command.as_ref()?.kind.as_ref()
+    }
+
+    pub(super) fn proposer(&self) -> Option<MemberId> {
+        Some(MemberId(self.entry.as_ref()?.header.as_ref()?.request_id.as_ref()?.member))
     }
 
     /// Returns the user that the entry was proposed for.
@@ -168,6 +172,12 @@ impl CommittedHistory {
     #[must_use]
     pub fn auth(&self) -> Arc<AuthModel> {
         self.model.auth_model()
+    }
+
+    /// Returns whether callers of the peer port need proof after this entry: with authentication, from level 6 on.
+    #[must_use]
+    pub fn is_guarded(&self, index: LogIndex) -> bool {
+        self.at(index).is_some_and(|known| known.auth.enabled && known.table.agreed.level >= 6)
     }
 
     /// Returns the configuration after an entry, and the previous one. The entry commits under one of them, because a

@@ -39,6 +39,8 @@ macro_rules! counts {
     (@due rare, $sole:ident, $runs:expr) => { !$sole && $runs >= CAMPAIGN };
     // One seed in twenty runs recipes.
     (@due with_recipes, $sole:ident, $runs:expr) => { $runs >= 4 * CAMPAIGN };
+    // One seed in seventeen has each theme.
+    (@due with_theme, $sole:ident, $runs:expr) => { !$sole && $runs >= 4 * CAMPAIGN };
     // These events need seven seconds without a leader, or more clients than a run has.
     (@due rarely, $sole:ident, $runs:expr) => { false };
 }
@@ -88,6 +90,13 @@ counts! {
     rebootstraps: "clusters that were restored or recovered by force", rarely;
     founders_replaced: "clusters that lost all of their several initial members", rarely;
     members_moved: "members given other addresses", rare;
+    addresses_left: "members restarted at a new address only", with_theme;
+    restarts_with_list: "restarts with the current member list", with_theme;
+    restarts_without_quorum: "such restarts in a healed cluster without a leader", with_theme;
+    seeds_trusted: "members found at an address in the flags", with_theme;
+    outsiders_refused: "calls of an outsider refused", rare;
+    second_restores_rejected: "members that were restored again, and rejected", with_theme;
+    quota_compactions: "compactions near the quota", with_theme;
     changes_rejected: "membership changes rejected", rare;
     changes_cut: "leader crashes during a membership change", rare;
     admitted: "new members admitted", rare;

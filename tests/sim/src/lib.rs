@@ -7,6 +7,9 @@
 //! Operators change the membership (`operator`), new members join and removed ones exit (`new_members`). Machine `n` is
 //! always member `n`. A removed member keeps its machine for a while, so that it can be started by mistake.
 //!
+//! With authentication, each member's `guard` faces an `outsider`, and an `administrator` restarts members at new addresses
+//! and with new flags. Some seeds have a [`Theme`]: long `absences`, or a small `quota`.
+//!
 //! # Checks
 //! Every event is reported as a [`observation::Observation`]. The [`invariants`] check it against the committed history: the entries that
 //! any member has applied, their effects according to an independent [`model`] (with [`table`] for members and [`permissions`]
@@ -44,6 +47,7 @@ mod options;
 pub mod oracle;
 mod schedule;
 
+mod guard;
 mod machine;
 pub mod member;
 mod network;
@@ -54,6 +58,8 @@ mod timeline;
 mod trace;
 mod volume;
 
+mod absences;
+mod administrator;
 mod clients;
 mod holders;
 mod incidents;
@@ -62,6 +68,8 @@ mod nemesis;
 mod new_members;
 mod operator;
 mod origin;
+mod outsider;
+mod quota;
 mod requests;
 mod shrink;
 mod slow_election;
@@ -69,6 +77,7 @@ mod snapshots;
 mod steering;
 mod steps;
 mod tenants;
+mod theme;
 mod users;
 mod watcher;
 mod world;
@@ -78,4 +87,5 @@ pub use counts::Counts;
 pub use options::{BACKGROUND, Options};
 pub use shrink::Case;
 pub use steering::FIRST_SEED_WITH_SITUATION;
+pub use theme::{FIRST_SEED_WITH_THEME, Theme};
 pub use world::World;

@@ -59,6 +59,7 @@ impl World {
         }
         self.holders.iter_mut().for_each(Holder::require_progress);
 
+        self.await_space();
         let committed = self.checker.committed().applied();
         let earliest_end_us = self.schedule.now_us() + SETTLE_US;
         let mut end_us = earliest_end_us;
@@ -119,7 +120,10 @@ impl World {
         self.pending().all(Pending::is_join)
             && committed.last().is_none_or(|last| last.alarms.is_empty())
             && table.config.outgoing.is_empty()
-            && !self.machines.iter().any(|machine| table.removed.contains(&machine.id) && machine.can_learn(&existing))
+            && !self
+                .machines
+                .iter()
+                .any(|machine| table.removed.contains(&machine.id) && self.can_learn(machine, &existing))
             && self.clients.iter().all(super::clients::Client::is_done)
             && self.holders.iter().all(Holder::is_done)
             && self.tenants.are_done()
@@ -175,7 +179,7 @@ impl World {
     }
 
     /// The machines that belong to the cluster and can take part.
-    fn members(&self) -> impl Iterator<Item = &Machine> {
+    pub(super) fn members(&self) -> impl Iterator<Item = &Machine> {
         let table = self.checker.committed().table();
         self.machines.iter().filter(move |machine| !machine.is_out() && table.members.contains_key(&machine.id))
     }
@@ -197,6 +201,7 @@ impl World {
     /// Checks that all stores are equal, including uncompacted history.
     fn settle(&mut self) {
         self.trace(format_args!("settled"));
+        self.administrator.is_done = true;
         let hashed = |state: &conclave_state::state::State| {
             mvcc::hash_published(&state.published(), Revision(0)).expect("the current revision").0
         };

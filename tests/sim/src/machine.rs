@@ -36,6 +36,10 @@ pub(super) struct Lifecycle {
     pub(super) is_new_member: bool,
     /// The URLs that it listens on. The member table may differ.
     pub(super) listens: Vec<String>,
+    /// The peer URLs in its flags.
+    pub(super) seeds: Vec<String>,
+    /// The newest entry that its guard knew of when it last saved its roster.
+    pub(super) informed: LogIndex,
     /// Has learned of its removal and is about to exit.
     pub(super) leaves: bool,
     /// Exited after removal. Only an operator's mistake restarts it.
@@ -154,6 +158,11 @@ impl Machine {
 
     pub(super) fn is_up(&self) -> bool {
         self.member.is_some() || self.prepared.is_some() || self.joining.is_some()
+    }
+
+    /// Returns the index that the running member serves from, or 0 if there is none.
+    pub(super) fn applied(&self) -> LogIndex {
+        self.member.as_ref().map_or(LogIndex(0), |member| member.handle.read_view().applied)
     }
 
     /// It will not take part any more.

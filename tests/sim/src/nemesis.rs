@@ -280,8 +280,8 @@ impl World {
         initial.all(|machine| machine.initialised || machine.wiped || machine.has_left())
     }
 
-    /// The machine comes back with an empty disk, and is started as it always is.
-    fn wipe(&mut self, member: usize) {
+    /// The machine comes back with an empty disk, or one that is restored again, and is started as it always is.
+    pub(super) fn wipe(&mut self, member: usize) {
         // A new member that never ran has nothing to lose, and would just join normally.
         let ran = self.machines[member].initialised || !self.machines[member].lifecycle.is_new_member;
         if !ran || !self.may_lose_a_disk(member) || self.could_complete_a_majority_again(member) {
@@ -299,6 +299,7 @@ impl World {
         machine.wiped = true;
         machine.initialised = false;
         machine.incarnation = 0;
+        self.restore_again(member);
         self.observe(&super::observation::Observation::Damaged(id));
     }
 

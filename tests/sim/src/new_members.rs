@@ -24,17 +24,17 @@ const REMOVAL_EXIT_DELAY_US: u64 = 1_000_000;
 /// Machines of removed members that are kept with their data, to be started by mistake.
 const RETAINED_MACHINES: usize = 4;
 
-impl Machine {
-    /// Returns whether this running member knows one of the live voters (`existing`), and so can learn of its removal. A
-    /// member removed before it applied anything knows only the initial members, which may all have left or lost their
-    /// disks.
-    pub(super) fn can_learn(&self, existing: &BTreeSet<MemberId>) -> bool {
-        let links = self.peer_links.as_ref().filter(|_| self.is_up());
-        links.is_some_and(|links| links.gate().addresses().keys().any(|known| existing.contains(known)))
-    }
-}
-
 impl World {
+    /// Returns whether a running member knows an address of one of the live voters (`existing`), and so can learn of its
+    /// removal. A member removed before it applied anything knows only the initial members, which may all have left, moved
+    /// or lost their disks.
+    pub(super) fn can_learn(&self, machine: &Machine, existing: &BTreeSet<MemberId>) -> bool {
+        let Some(links) = machine.peer_links.as_ref().filter(|_| machine.is_up()) else { return false };
+        links.gate.addresses().iter().filter(|(known, _)| existing.contains(known)).any(|(known, urls)| {
+            self.machines[Self::index_of(*known)].lifecycle.listens.iter().any(|url| urls.contains(url))
+        })
+    }
+
     /// Sends a new member's join request to a random member.
     pub(super) fn join(&mut self, index: usize) {
         let machine = &self.machines[index];
@@ -56,8 +56,10 @@ impl World {
             return self.schedule.after(JOIN_RETRY_DELAY_US, Task::Join { member: index, boot });
         }
         let member = requested[self.rng.random_range(0..requested.len())];
-        let request = JoinRequest { peer_urls, claim };
-        self.submit(Pending { by: Requester::NewMember { index, boot }, member, query: ClientRequest::Join(request) });
+        let Some(call) = self.join_call(index, member, JoinRequest { peer_urls, claim }) else {
+            return self.retry_join(index, boot);
+        };
+        self.submit(Pending { by: Requester::NewMember { index, boot }, member, query: ClientRequest::Join(call) });
     }
 
     /// Schedules another join attempt.

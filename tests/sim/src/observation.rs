@@ -121,6 +121,11 @@ pub enum Observation {
     KeysReturned(ReturnedKeys),
     /// A member's contents after the cluster healed and settled.
     Settled(Restored),
+    /// A member accepted a request or a connection from an outsider, while it knew the entries up to `informed`.
+    OutsiderAdmitted {
+        member: MemberId,
+        informed: LogIndex,
+    },
     /// A member exited after learning of its removal.
     Left(MemberId),
 }

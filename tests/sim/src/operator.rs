@@ -48,6 +48,7 @@ impl World {
         }
         let command = match () {
             () if self.healing => self.clear_an_alarm(),
+            () if self.works_on_absence() => self.advance_absence(),
             () if self.options.users && self.rng.random() => Some(self.change_permissions()),
             () => self.finalize_upgrade().or_else(|| self.pick_change()),
         };
@@ -65,8 +66,10 @@ impl World {
         self.submit(Pending { by: Requester::Operator(operator), member, query: ClientRequest::Members { op } });
     }
 
+    /// With a quota, the members must clear their alarms themselves.
     fn clear_an_alarm(&mut self) -> Option<Kind> {
-        let (kind, member) = *self.checker.committed().last()?.alarms.first()?;
+        let (kind, member) =
+            *self.checker.committed().last()?.alarms.first().filter(|_| self.quota_bytes().is_none())?;
         Some(Kind::Alarm(entry::Alarm { r#type: kind, member, raised: false }))
     }
 
@@ -94,7 +97,7 @@ impl World {
                 Some(Kind::MemberPromote(entry::MemberPromote { id: id.0, strict: true, not_ready: false }))
             }
             60..75 => self.replace(&members),
-            75..83 => self.update(&members),
+            75..83 => self.one_of(&members, |_| true).map(|id| self.update_member(id, &members)),
             _ => self.remove(&members),
         }
     }
@@ -167,6 +170,10 @@ impl World {
             Some(leader) if self.rng.random_bool(0.4) => leader,
             _ => self.one_of(members, |_| true)?,
         };
+        self.remove_member(wanted)
+    }
+
+    pub(super) fn remove_member(&mut self, wanted: MemberId) -> Option<Kind> {
         self.may_leave(wanted).then(|| {
             self.operators.leaving.insert(wanted);
             if self.leader == Some(wanted) {
@@ -193,8 +200,7 @@ impl World {
     }
 
     /// Gives a member a new peer URL, on which it also listens.
-    fn update(&mut self, members: &[Member]) -> Option<Kind> {
-        let id = self.one_of(members, |_| true)?;
+    pub(super) fn update_member(&mut self, id: MemberId, members: &[Member]) -> Kind {
         let number = self.number();
         let listens = &mut self.machines[Self::index_of(id)].lifecycle.listens;
         let url = format!("http://m{id}.{number}:2380");
@@ -204,7 +210,7 @@ impl World {
         if joined {
             listens.push(url);
         }
-        Some(Kind::MemberUpdate(entry::MemberUpdate { id: id.0, peer_urls }))
+        Kind::MemberUpdate(entry::MemberUpdate { id: id.0, peer_urls })
     }
 
     /// Returns whether the cluster survives this removal and all pending ones.

@@ -4,7 +4,7 @@
 use conclave_state::snapshot::CHUNK_BYTES;
 use rand::{Rng, RngExt};
 
-use super::situation::Situation;
+use super::{situation::Situation, theme::Theme};
 
 /// Names of the [`Options`] that act continuously, outside the fault schedule.
 pub const BACKGROUND: [&str; 11] =
@@ -15,6 +15,7 @@ pub const BACKGROUND: [&str; 11] =
 pub struct Options {
     /// The situation that the run is steered towards.
     pub situation: Option<Situation>,
+    pub theme: Option<Theme>,
     pub members: usize,
     pub clients: usize,
     /// Mean time between a response and the client's next request.
@@ -99,6 +100,7 @@ impl Options {
             flags;
         Self {
             situation: None,
+            theme: None,
             members: members.unwrap_or(drawn),
             crashes,
             blackouts,

@@ -38,6 +38,14 @@ const FORMER_MEMBER: MemberId = MemberId(u64::MAX);
 const FORMER_TERM: Term = Term(7);
 const MAX_FORMER_WRITES: usize = 100;
 
+/// A former cluster's state, and how the initial members' data directories were made from it.
+#[derive(Clone)]
+pub(super) struct Backup {
+    former_log: Vec<LogEntry>,
+    params: BootstrapParams,
+    origin: datadir::Origin,
+}
+
 fn former_members() -> Vec<Member> {
     vec![Member::initial(FORMER_MEMBER, vec!["http://former:2380".to_owned()])]
 }
@@ -49,7 +57,7 @@ fn bootstrap_former_cluster(engine: Engine) -> Oracle {
 impl World {
     /// Gives the checker and the initial members the state that the cluster begins with.
     pub(super) fn create_cluster(&mut self) {
-        let kind = match self.options.situation.unwrap_or_default().origin {
+        let kind = match self.options.origin() {
             Origin::Restored => OriginKind::Restored { snapshot: format!("{:064x}", self.seed) },
             Origin::Recovered => OriginKind::Recovered,
             Origin::Fresh | Origin::Upgraded | Origin::Replaced => {
@@ -81,8 +89,18 @@ impl World {
         };
         self.trace(format_args!("the cluster begins after entry {index}, at revision {}", origin.began));
         self.counts.rebootstraps += 1;
+        let backup = Backup { former_log, params, origin };
         for machine in 0..self.machines.len() {
-            self.write_data_dir(machine, &former_log, &params, &origin);
+            self.write_data_dir(machine, &backup);
+        }
+        self.backup = (backup.origin.how != OriginKind::Recovered).then_some(backup);
+    }
+
+    /// An initial member has lost its disk. Its start script usually restores the same backup again.
+    pub(super) fn restore_again(&mut self, index: usize) {
+        if let Some(backup) = self.backup.clone().filter(|_| index < self.first.len() && self.rng.random_ratio(7, 8)) {
+            self.trace(format_args!("m{} is restored again", index + 1));
+            self.write_data_dir(index, &backup);
         }
     }
 
@@ -101,6 +119,11 @@ impl World {
             let unique = self.number();
             let revision = self.checker.committed().position().revision;
             let command = commands::random(&mut self.rng, &mut self.leases, unique, revision);
+            log.push(self.commit_in_former_cluster(command));
+        }
+
+        while self.options.users && !self.checker.committed().auth().enabled {
+            let command = self.change_permissions();
             log.push(self.commit_in_former_cluster(command));
         }
 
@@ -127,13 +150,7 @@ impl World {
         logged
     }
 
-    fn write_data_dir(
-        &mut self,
-        index: usize,
-        former_log: &[LogEntry],
-        params: &BootstrapParams,
-        origin: &datadir::Origin,
-    ) {
+    fn write_data_dir(&mut self, index: usize, Backup { former_log, params, origin }: &Backup) {
         let machine = &mut self.machines[index];
         let mut store = bootstrap_former_cluster(machine.engine.clone().into());
         for logged in former_log {
@@ -143,13 +160,13 @@ impl World {
 
         let mut identity = Identity::new(self.cluster, machine.id, self.rng.random());
         let opened = LogStore::open(machine.disk.dir(DIR), identity.log_options(SEGMENT_BYTES));
-        let (mut log, _) = opened.expect("faults have not begun");
-        log.start_after((origin.index, origin.term), origin.term).expect("faults have not begun");
+        let (mut log, _) = opened.expect("the disk is new");
+        log.start_after((origin.index, origin.term), origin.term).expect("the disk is new");
 
         // Restored members still have their first start before them. A recovered one has run.
         identity.initialised = origin.how == OriginKind::Recovered;
         identity.origin = Some(origin.clone());
-        write_identity(&machine.disk.dir(ROOT), &identity).expect("faults have not begun");
+        write_identity(&machine.disk.dir(ROOT), &identity).expect("the disk is new");
 
         machine.incarnation = identity.incarnation;
         machine.initialised = identity.initialised;

@@ -3,10 +3,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use bytes::Bytes;
 use conclave_node::{
     datadir::{KnownPeers, save_members},
     peers::{
-        admission::{Admitted, Gate, HandshakeFailure},
+        admission::{Admitted, Gate, HandshakeFailure, HelloDecision},
         handshake::{LocalIdentity, Purpose},
         membership::MemberList,
         transport::{Lane, Outbox, Transport},
@@ -15,13 +16,18 @@ use conclave_node::{
 };
 use conclave_replica::raft::message::{Message, MessageKind};
 use conclave_storage::types::{LogIndex, MemberId};
+use conclave_wire::conclave::peer::v1 as pb;
+use futures::FutureExt;
 use rand::RngExt;
 use tokio::sync::watch;
 
 use super::{
     disk::SimDir,
+    guard::Guarding,
+    machine::Machine,
     network::Link,
     observation::Observation,
+    outsider::OUTSIDER,
     schedule::Task,
     volume::{ROOT, SimVolume},
     world::World,
@@ -37,8 +43,11 @@ const MAX_RESTART_DELAY_US: u64 = 10_000_000;
 
 /// A process's peer connection state.
 pub(super) struct PeerLinks {
-    gate: Gate<SimDir>,
-    transport: Transport,
+    pub(super) gate: Gate<SimDir>,
+    pub(super) guarding: Guarding,
+    pub(super) transport: Transport,
+    /// Another member has sent a hello to this process.
+    pub(super) was_called: bool,
     member_list: watch::Receiver<MemberList>,
     /// The connections that this process opened, each with the boot number of the process at the other end.
     connections: BTreeMap<MemberId, (Arc<Outbox>, u64)>,
@@ -47,29 +56,33 @@ pub(super) struct PeerLinks {
 }
 
 impl PeerLinks {
-    pub(super) fn new(prepared: &Prepared<SimVolume>, level: u32) -> Result<Self, StartError> {
+    pub(super) fn new(prepared: &Prepared<SimVolume>, machine: &Machine) -> Result<Self, StartError> {
         let (identity, transport) = (prepared.identity(), prepared.transport());
         let local = LocalIdentity {
             cluster: identity.cluster,
             member: identity.member,
             incarnation: identity.incarnation,
             // The simulator runs one program at every level, so no peer is too old.
-            level: level.max(conclave_node::peers::handshake::OLDEST_PEER_LEVEL),
+            level: machine.level.max(conclave_node::peers::handshake::OLDEST_PEER_LEVEL),
         };
         let mut member_list = transport.member_list();
         member_list.mark_changed();
-        let known = member_list.borrow().clone();
-        let gate = Gate::new(local, prepared.role(), known, prepared.members_at_join(), prepared.known_peers()?);
-        Ok(Self { gate, transport, member_list, connections: BTreeMap::new(), admissions: BTreeMap::new() })
-    }
-
-    pub(super) fn gate(&self) -> &Gate<SimDir> {
-        &self.gate
+        let table = member_list.borrow().clone();
+        let known = prepared.known_peers()?;
+        Ok(Self {
+            guarding: Guarding::new(prepared, &local, &known, machine.boot),
+            gate: Gate::new(local, prepared.role(), table, prepared.members_at_join(), known),
+            transport,
+            was_called: false,
+            member_list,
+            connections: BTreeMap::new(),
+            admissions: BTreeMap::new(),
+        })
     }
 }
 
 impl World {
-    fn is_connected(&self, (from, to): Link) -> bool {
+    pub(super) fn is_connected(&self, (from, to): Link) -> bool {
         let (Some(own), peer) = (&self.machines[Self::index_of(from)].peer_links, &self.machines[Self::index_of(to)])
         else {
             return false;
@@ -91,9 +104,10 @@ impl World {
         self.connect(from, to)
     }
 
-    fn disconnect(&mut self, (from, to): Link) {
+    pub(super) fn disconnect(&mut self, (from, to): Link) {
         let Some(links) = &mut self.machines[Self::index_of(from)].peer_links else { return };
         let Some((outbox, _)) = links.connections.remove(&to) else { return };
+        links.guarding.disconnected(to);
         Lane::ALL.into_iter().for_each(|lane| links.transport.close(&outbox, lane));
         self.schedule.after(self.rng.random_range(MIN_PAUSE_US / 2..MIN_PAUSE_US), Task::Redial(from, to));
         self.wake(Self::index_of(from));
@@ -103,21 +117,26 @@ impl World {
     pub(super) fn dial(&mut self, index: usize) {
         let (id, boot) = (self.machines[index].id, self.machines[index].boot);
         let table = self.checker.committed().table();
-        if self.healing && table.removed.contains(&id) && !self.machines[index].can_learn(&self.available_voters()) {
+        if self.healing
+            && table.removed.contains(&id)
+            && !self.can_learn(&self.machines[index], &self.available_voters())
+        {
             // No member that it knows can report its removal, so the operator stops it.
             return self.leave(index);
         }
+        self.follow_trust(index);
         let Some(links) = &self.machines[index].peer_links else { return };
-        let others = links.gate.addresses().into_keys().filter(|other| *other != id);
+        let others = links.gate.addresses().into_keys().filter(|other| ![id, OUTSIDER].contains(other));
         // An outbox returns proposals as unsent while it has no connection.
         let outboxes: Vec<_> = others.map(|other| links.transport.outbox(other)).collect();
         for outbox in outboxes {
             self.reaches(id, outbox.member());
         }
+        self.poll_guard(index);
         self.schedule.after(self.rng.random_range(MIN_PAUSE_US..MAX_PAUSE_US), Task::Dial { member: index, boot });
     }
 
-    /// Passes a changed member list on to the peer gate and to the disk.
+    /// Passes a changed member list on to the gate, to the guard and to the disk.
     pub(super) fn follow_member_list(&mut self, index: usize) {
         let machine = &mut self.machines[index];
         let changed = |links: &&mut PeerLinks| links.member_list.has_changed().unwrap_or_default();
@@ -131,6 +150,7 @@ impl World {
             self.disconnect((local, other));
             self.disconnect((other, local));
         }
+        self.follow_guard(index);
     }
 
     /// Moves the messages in a process's outboxes to the network.
@@ -197,29 +217,45 @@ impl World {
         }
     }
 
+    /// Returns an address at which one member would dial another now, and reach it.
+    fn choose_address(&mut self, from: MemberId, to: MemberId) -> Option<String> {
+        let own = self.machines[Self::index_of(from)].peer_links.as_ref()?;
+        let called = &self.machines[Self::index_of(to)];
+        if called.peer_links.is_none() || !self.can_talk((from, to)) {
+            return None;
+        }
+        let mut urls = own.gate.addresses().remove(&to)?;
+        urls.retain(|url| called.lifecycle.listens.contains(url) && own.guarding.may_dial(to, url));
+        if urls.len() > 1 { Some(urls.swap_remove(self.rng.random_range(0..urls.len()))) } else { urls.pop() }
+    }
+
+    /// Passes a hello to a process's guard. Returns its decision, and the pass if that was not checked.
+    ///
+    /// There is no reply after a disk error, or while the guard is settling. The caller then tries again later.
+    pub(super) fn receive_hello(&mut self, index: usize, hello: pb::Hello) -> Option<(HelloDecision, Option<Bytes>)> {
+        self.settle_guard(index);
+        let listeners = self.listeners(index);
+        let PeerLinks { guarding, gate, transport, .. } = self.machines[index].peer_links.as_ref()?;
+        let outcome = guarding.guard.admit(&listeners, gate, transport, hello).now_or_never()?;
+        if self.machines[index].disk.is_off() {
+            self.died(index);
+            return None;
+        }
+        outcome.ok()
+    }
+
     /// Performs the handshake and returns whether it succeeded. Either end may exit as a result.
     fn connect(&mut self, from: MemberId, to: MemberId) -> bool {
         let (here, remote) = (Self::index_of(from), Self::index_of(to));
-        let cut = self.network.cuts((from, to)) || self.network.cuts((to, from));
-        if cut || self.is_paused(here) || self.is_paused(remote) {
-            return false;
-        }
-        let (caller, called) = (&self.machines[here], &self.machines[remote]);
-        let (Some(own), Some(theirs)) = (&caller.peer_links, &called.peer_links) else { return false };
-        let addresses = own.gate.addresses();
-        let urls = addresses.get(&to).map(Vec::as_slice).unwrap_or_default();
-        if !urls.iter().any(|url| called.lifecycle.listens.contains(url)) {
-            return false;
-        }
+        let Some(url) = self.choose_address(from, to) else { return false };
+        let own = self.machines[here].peer_links.as_ref().expect("it dials");
         let last = own.transport.last();
-        let hello = own.gate.hello(to, Purpose::Control, last);
-        let decision = theirs.gate.validate_hello(&hello, theirs.transport.last());
-        if called.disk.is_off() {
-            self.died(remote);
-            return false;
-        }
-        // After a disk error or an outright rejection, the dialer retries later.
-        let Ok(decision) = decision else { return false };
+        let pass = own.guarding.guard.pass_for(to, &url);
+        let hello = pb::Hello { pass, ..own.gate.hello(to, Purpose::Control, last) };
+
+        let Some((decision, unchecked_pass)) = self.receive_hello(remote, hello) else { return false };
+        let theirs = self.machines[remote].peer_links.as_mut().expect("it replied");
+        theirs.was_called = true;
         if let Err((member, reason)) = &decision.admitted {
             self.counts.rejected_peers += 1;
             self.trace(format_args!("m{to} refuses m{member}: {reason:?}"));
@@ -235,18 +271,19 @@ impl World {
         }
         let boot = self.machines[remote].boot;
         let caller = &mut self.machines[here];
-        let received = caller.peer_links.as_ref().expect("checked above").gate.validate_reply(to, &decision.reply);
+        let received = caller.peer_links.as_ref().expect("it dials").gate.validate_reply(to, &decision.reply);
         if caller.disk.is_off() {
             self.died(here);
             return false;
         }
         match received {
             Ok((admitted, last)) => {
-                let links = caller.peer_links.as_mut().expect("checked above");
+                let links = caller.peer_links.as_mut().expect("it dials");
                 links.admissions.insert(to, [admitted, decision.admitted.expect("the peer accepted").0]);
                 let outbox = links.transport.outbox(to);
                 Lane::ALL.into_iter().for_each(|lane| outbox.open(lane));
                 links.connections.insert(to, (outbox, boot));
+                links.guarding.connected(to, url, unchecked_pass);
                 self.counts.connections += 1;
                 self.offers(here, to, last);
                 true
@@ -290,6 +327,8 @@ impl World {
         self.counts.emptied_rejected += 1;
         self.counts.emptied_initial_members_rejected += u64::from(self.first.len() == 1);
         let id = self.machines[index].id;
+        let prepared = self.machines[index].prepared.as_ref();
+        self.counts.second_restores_rejected += u64::from(prepared.is_some_and(|one| one.identity().origin.is_some()));
         self.trace(format_args!("m{id} exits: m{by} knows it under another incarnation"));
         assert!(self.machines[index].wiped, "m{id} is refused with its own disk");
         let machine = &mut self.machines[index];

@@ -60,7 +60,7 @@ async fn handle(handle: Handle, request: ClientRequest, pace: Pace) -> Result<Re
             LeaseOp::RenewZooKeeper => unreachable!("ZooKeeper connections renew their own sessions"),
             LeaseOp::Nothing => handle.lease_remaining(lease).await?.map(|time| time.granted_ms),
         }),
-        ClientRequest::Join(query) => Response::Join(handle.handle_join(query).await),
+        ClientRequest::Join(call) => Response::Join(call.answer(&handle).await),
     })
 }
 
@@ -173,11 +173,11 @@ impl World {
             (ClientRequest::Lease { lease, op: options, called }, Ok(Response::Lease(ttl_ms)), _) => {
                 self.renewed(by, lease, options, ttl_ms, called);
             }
-            (ClientRequest::Join(request), Ok(Response::Join(response)), _) => {
+            (ClientRequest::Join(call), Ok(Response::Join(response)), _) => {
                 let Requester::NewMember { index: slot, boot } = by else {
                     unreachable!("only new members ask to join")
                 };
-                self.handle_join_response(slot, boot, request.claim.is_some(), response);
+                self.handle_join_response(slot, boot, call.request.claim.is_some(), response);
             }
             _ => unreachable!("each kind of request has one kind of response"),
         }

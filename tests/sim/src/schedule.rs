@@ -64,6 +64,10 @@ pub(super) enum Task {
     },
     /// An operator takes its next action.
     Operate(usize),
+    /// The administrator looks for members to restart.
+    Administer,
+    /// The outsider calls the members.
+    Outsider,
     /// A client makes its next request.
     Client(usize),
     /// Polls a woken request handler.

@@ -57,7 +57,7 @@ impl World {
         if self.options.evict_applied { FeedConfig { keep_bytes: 0, batch_entries: 4 } } else { FeedConfig::default() }
     }
 
-    /// The flags of a machine's process. They are the same at every start.
+    /// The flags of a machine's process, apart from its seeds. They are the same at every start.
     fn config(&self, index: usize) -> NodeConfig {
         let machine = &self.machines[index];
         let name = format!("m{}", machine.id);
@@ -80,7 +80,11 @@ impl World {
             },
             throttle: if self.seed % 4 == 3 { LOW_RATES } else { ThrottleRates::default() },
             // Such a replica refuses every write that adds data, which must not affect the voters.
-            quota_bytes: (is_replica && (self.seed + machine.id.0).is_multiple_of(2)).then_some(1),
+            quota_bytes: (is_replica && (self.seed + machine.id.0).is_multiple_of(2))
+                .then_some(1)
+                .or(self.quota_bytes()),
+            compacts_near_quota: self.quota_bytes().is_some(),
+            auto_disarm_nospace: self.quota_bytes().is_some(),
             integrity: IntegrityOptions { scrub: Duration::ZERO, heals: true },
             host: Host {
                 simulator: Some(machine.probe.clone()),
@@ -96,9 +100,13 @@ impl World {
 
     /// Starts a process, unless one is running.
     pub(super) fn start(&mut self, index: usize) {
+        let (is_absent, current_urls) = (self.is_absent(index), self.current_urls());
         let machine = &mut self.machines[index];
-        if machine.is_up() || machine.disk_failing || machine.has_left() {
+        if machine.is_up() || machine.disk_failing || machine.has_left() || is_absent {
             return;
+        }
+        if machine.lifecycle.seeds.is_empty() {
+            machine.lifecycle.seeds = current_urls;
         }
         if self.options.is_late(index) && self.schedule.now_us() < LATE_START_US {
             return self.schedule.at(LATE_START_US + self.rng.random_range(0..LATE_START_US), Task::Start(index));
@@ -127,7 +135,7 @@ impl World {
         self.sync_clock(index);
         let machine = &mut self.machines[index];
         let (flushed, _) = State::persisted(&machine.engine.clone().into());
-        let opened = opening.prepare().and_then(|prepared| Ok((PeerLinks::new(&prepared, machine.level)?, prepared)));
+        let opened = opening.prepare().and_then(|prepared| Ok((PeerLinks::new(&prepared, machine)?, prepared)));
         let (links, prepared) = match opened {
             Ok(opened) => opened,
             Err(error) => return self.start_failed(index, &error),
@@ -162,7 +170,7 @@ impl World {
         {
             return self.start_failed(index, &error);
         }
-        let greets = match prepared.needs_handshake().then(|| links.gate().try_start(listened)) {
+        let greets = match prepared.needs_handshake().then(|| links.gate.try_start(listened)) {
             None | Some(Ok(true)) => false,
             Some(Ok(false)) => true,
             Some(Err(_)) => return self.died(index),
@@ -172,13 +180,14 @@ impl World {
             self.schedule.after(POLL_INTERVAL_US, Task::ContinueStart { member: index, boot: machine.boot });
             return self.transmit(index);
         }
-        if let Some(peer) = delay.and_then(|_| links.gate().former_peer()) {
+        if let Some(peer) = delay.and_then(|_| links.gate.former_peer()) {
             return self.ends_emptied(index, peer);
         }
         // A documented limit: no wait protects against former peers that are unreachable. The start is excused only if
-        // it gave them time to dial, unless its clock may have jumped.
+        // none has called, and it gave them time to dial, unless its clock may have jumped.
         let waited = self.schedule.now_us() - machine.listening_since_us.0 > MAX_PAUSE_US;
-        if machine.wiped && links.gate().addresses().len() == 1 && (waited || self.counts.clock_jumps > 0) {
+        let is_unreached = !links.was_called && (waited || self.counts.clock_jumps > 0);
+        if machine.wiped && links.gate.addresses().len() == 1 && is_unreached {
             self.counts.emptied_initial_members_unreached += 1;
             machine.disk_failing = self.healing;
             return self.crash(index, "is stopped before it creates its cluster again");

@@ -52,6 +52,7 @@ impl Options {
             && situation.access == if self.users { Access::Revoked } else { Access::Open }
             && (situation.condition != Condition::WrongClock || self.drift)
             && (!needs_peers || self.members > 1)
+            && self.theme.is_none_or(|theme| theme.allows(situation))
     }
 
     pub(super) fn has_origin(&self, origin: Origin) -> bool {

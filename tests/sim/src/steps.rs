@@ -44,6 +44,8 @@ impl World {
         self.machines[index].scheduled[thread as usize] = false;
         self.sync_clock(index);
         match self.step(index, thread) {
+            // A stage ignores the failure of a write that is best effort.
+            Ok(()) if self.machines[index].disk.is_off() => self.died(index),
             Ok(()) => {
                 self.transmit(index);
                 self.wake(index);
@@ -271,6 +273,7 @@ impl World {
             }
             Kind::MemberReplace(_) => counts.members_replaced += 1,
             Kind::MemberUpdate(_) => counts.members_moved += 1,
+            Kind::Compact(r) if r.automatic => counts.quota_compactions += u64::from(applied.reply != Ok(Reply::Done)),
             Kind::Alarm(r) if r.raised => counts.alarms_raised += 1,
             Kind::Alarm(_) => counts.alarms_cleared += 1,
             Kind::UserGrantRole(_)

@@ -13,6 +13,8 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
+    absences::Absences,
+    administrator::Administrator,
     clients::{Client, SlowReader},
     commands::Leases,
     counts::Counts,
@@ -25,6 +27,7 @@ use super::{
     operator::{OPERATORS, Operators},
     options::Options,
     oracle::Oracle,
+    origin::Backup,
     requests::Request,
     schedule::{Schedule, Task, Thread},
     situation::Origin,
@@ -63,6 +66,10 @@ pub struct World {
     pub(super) active_faults: BTreeMap<u64, ActiveFault>,
     pub(super) transfers: BTreeMap<u64, Transfer>,
     pub(super) operators: Operators,
+    pub(super) administrator: Administrator,
+    pub(super) absences: Absences,
+    /// What the initial members were restored from, if they were.
+    pub(super) backup: Option<Backup>,
     /// ID counter for operations, attempts and faults.
     pub(super) sequence: u64,
     pub(super) leader: Option<MemberId>,
@@ -85,7 +92,7 @@ impl World {
         let options = Options::draw(&mut rng, members);
         let options = Options { recipes: !options.drift && seed.is_multiple_of(8), ..options };
         let options = Options { late_members: seed.is_multiple_of(5), zookeeper: seed.is_multiple_of(11), ..options };
-        Self::with(seed, options.with_situation(seed), rng, trace)
+        Self::with(seed, options.with_theme(seed, members).with_situation(seed), rng, trace)
     }
 
     /// Creates a world with explicit options.
@@ -130,6 +137,9 @@ impl World {
             active_faults: BTreeMap::new(),
             transfers: BTreeMap::new(),
             operators: Operators::default(),
+            administrator: Administrator::default(),
+            absences: Absences::default(),
+            backup: None,
             sequence: 0,
             leader: None,
             last_leader: None,
@@ -217,6 +227,10 @@ impl World {
                 self.schedule.after(5_000_000, Task::Operate(operator));
             }
         }
+        if self.options.users {
+            self.schedule.after(1_000_000, Task::Administer);
+            self.schedule.after(1_000_000, Task::Outsider);
+        }
         let delay = self.fault_interval_us();
         self.schedule.after(delay, Task::Fault);
     }
@@ -253,6 +267,8 @@ impl World {
             Task::Dial { member, .. } => self.dial(member),
             Task::Leave { member, .. } => self.leave(member),
             Task::Operate(operator) => self.operate(operator),
+            Task::Administer => self.administer(),
+            Task::Outsider => self.intrude(),
             Task::Tick { member, .. } => self.tick(member),
             Task::Step { member, thread, .. } => self.step_machine(member, thread),
             Task::Deliver(message, incarnation) => self.deliver(message, incarnation),

@@ -1,7 +1,7 @@
 //! Runs a few fixed simulator seeds. `make sim` runs others.
 
 use conclave_sim::{
-    Counts, FIRST_SEED_WITH_SITUATION, Options, World,
+    Counts, FIRST_SEED_WITH_SITUATION, FIRST_SEED_WITH_THEME, Options, Theme, World,
     situation::{Data, Origin},
 };
 
@@ -126,6 +126,61 @@ fn members_recover_from_corrupt_logs_and_stores() {
     let all = with_faults(3, |quiet| Options { crashes: true, corruption: true, fault_interval_ms: 1_500, ..quiet });
     assert!(all.logs_corrupted > 0 && all.stores_corrupted > 0);
     assert_eq!(all.recovered, all.logs_corrupted + all.stores_corrupted);
+}
+
+fn seeds_with(theme: Theme) -> impl Iterator<Item = u64> {
+    (FIRST_SEED_WITH_THEME..).filter(move |seed| World::new(*seed, None, false).options().theme == Some(theme))
+}
+
+/// Runs seeds with a theme until all of the `required` counts are above zero. The first seed runs twice.
+fn cover_theme<const N: usize>(theme: Theme, required: fn(&Counts) -> [u64; N]) {
+    let mut all = Counts::default();
+    for seed in seeds_with(theme).take(20) {
+        let (counts, trace) = World::new(seed, None, false).run(RUN_MS);
+        assert!(
+            all.runs > 0 || World::new(seed, None, false).run(RUN_MS).1 == trace,
+            "seed {seed} is not deterministic"
+        );
+        all.add(&counts);
+        if !required(&all).contains(&0) {
+            return;
+        }
+    }
+    panic!("the seeds with {theme:?} miss a case:\n{}", all.report());
+}
+
+#[test]
+fn a_majority_with_authentication_finds_itself_through_the_current_member_list() {
+    cover_theme(Theme::Absences, |all| {
+        [
+            all.addresses_left,
+            all.members_replaced,
+            all.restarts_without_quorum,
+            all.seeds_trusted,
+            all.outsiders_refused,
+        ]
+    });
+}
+
+#[test]
+fn a_member_that_is_restored_again_starts_no_second_history() {
+    cover_theme(Theme::Restores, |all| [all.second_restores_rejected, all.emptied_initial_members_rejected]);
+}
+
+#[test]
+fn members_compact_old_history_and_writes_resume() {
+    cover_theme(Theme::Quota, |all| [all.quota_compactions, all.alarms_cleared]);
+}
+
+/// Only in such long runs do the faults go on while the members compact.
+#[test]
+#[ignore = "long: 12 seeds of more than ten simulated minutes"]
+fn members_compact_old_history_under_faults() {
+    let mut all = Counts::default();
+    for seed in seeds_with(Theme::Quota).take(12) {
+        all.add(&World::new(seed, None, false).run(10 * RUN_MS).0);
+    }
+    assert!(all.quota_compactions > 0 && all.alarms_cleared > 0 && all.crashes > 0);
 }
 
 fn with_zookeeper(seeds: std::ops::Range<u64>) {

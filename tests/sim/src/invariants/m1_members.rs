@@ -1,5 +1,4 @@
-//! M1: member lists are correct and linearizable, a removed ID never returns, and each ID is only ever used by one data
-//! directory.
+//! M1: member lists are correct and linearizable, and a removed ID never returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +14,6 @@ pub(super) struct Members {
     /// The value of `reported` when each pending request began.
     open: BTreeMap<Op, LogIndex>,
     removed: BTreeSet<MemberId>,
-    dirs: BTreeMap<MemberId, u64>,
 }
 
 impl Invariant for Members {
@@ -40,11 +38,6 @@ impl Invariant for Members {
                 let back = self.removed.iter().find(|id| table.members.contains_key(id) || !table.removed.contains(id));
                 must(back.is_none(), || format!("entry {} reuses a removed ID", decided.slot.index))?;
                 self.removed.clone_from(&table.removed);
-            }
-            Observation::Started(started) => {
-                let (member, incarnation) = (started.member, started.incarnation);
-                let known = *self.dirs.entry(member).or_insert(incarnation);
-                must(known == incarnation, || format!("a second data directory runs as m{member}"))?;
             }
             _ => {}
         }

@@ -1,7 +1,7 @@
 //! M2: a member without a vote never decides, outvotes or blocks anything for the voters.
 //!
-//! It does not campaign or lead, and its vote elects nobody. It raises no alarm, and no voter's snapshot waits for its
-//! own. R9 checks that its copy of an entry does not count towards a commit.
+//! It does not campaign or lead, and its vote elects nobody. It raises no alarm, compacts nothing, and no voter's
+//! snapshot waits for its own. R9 checks that its copy of an entry does not count towards a commit.
 //!
 //! Members learn of a promotion at different times, so this judges only members that have never had a vote.
 
@@ -46,10 +46,15 @@ impl NonVoters {
     fn alarm_raiser(index: LogIndex, committed: &CommittedHistory) -> Option<MemberId> {
         let decided = committed.at(index)?;
         let Kind::Alarm(command) = decided.command()? else { return None };
-        let proposer = decided.entry.as_ref()?.header.as_ref()?.request_id.as_ref()?.member;
         let is_own = command.r#type == alarm::Kind::NO_SPACE.0 || command.member == 0;
-        (command.raised && is_own).then_some(MemberId(proposer))
+        decided.proposer().filter(|_| command.raised && is_own)
     }
+}
+
+/// Returns the member that proposed this entry, if it is an automatic compaction.
+fn compactor(index: LogIndex, committed: &CommittedHistory) -> Option<MemberId> {
+    let decided = committed.at(index)?;
+    decided.proposer().filter(|_| matches!(decided.command(), Some(Kind::Compact(compact)) if compact.automatic))
 }
 
 impl Invariant for NonVoters {
@@ -64,6 +69,9 @@ impl Invariant for NonVoters {
                 }
                 if let Some(member) = Self::alarm_raiser(decided.slot.index, committed) {
                     must(self.has_had_vote(member), || format!("m{member} raises an alarm without a vote"))?;
+                }
+                if let Some(member) = compactor(decided.slot.index, committed) {
+                    must(self.has_had_vote(member), || format!("m{member} compacts without a vote"))?;
                 }
             }
             Observation::Sent(message) if message.kind == MessageKind::RequestVote => {

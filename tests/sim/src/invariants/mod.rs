@@ -5,13 +5,13 @@
 //!   votes, overlapping quorums, own-term commits, quorum durability, a correct applied index, no votes during
 //!   recovery, liveness, and current membership for candidates.
 //! - Keys: strict serializability, durability, revisions, transactions, fields, compaction, hashes, at-most-once
-//!   execution, monotonic reads, and no new entries for ended calls.
+//!   execution, monotonic reads, no new entries for ended calls, and five minutes of history near the quota.
 //! - Watches: ordered, unique, reliable, atomic, resumable, bookmarkable, filtered, never early, notified of
 //!   compaction, complete, monotonic, and accurate.
 //! - Leases: expiry is never early or late, atomic, final and bound to its term; TTLs stay within the grant.
 //! - Locks: one holder with increasing tokens, fencing, a live key at acquisition, and ordered observation.
-//! - Users: no access without permission or with an old token.
-//! - Cluster: membership, members without a vote, snapshots and feature levels.
+//! - Users: no access without permission or with an old token, and no outsider on the peer port.
+//! - Cluster: membership, one history, members without a vote, snapshots and feature levels.
 //!
 //! `tests.rs` checks that the invariants accept real histories and reject mutated ones.
 
@@ -29,6 +29,7 @@ mod r11_corrupt_is_silent;
 mod r13_current_membership;
 
 mod k10_ended_calls;
+mod k11_five_minutes;
 mod k1_serializable;
 mod k2_durable;
 mod k3_revisions;
@@ -66,9 +67,11 @@ mod x_locks;
 
 mod a1_authorized;
 mod a2_old_tokens;
+mod a3_outsiders;
 
 mod m1_members;
 mod m2_non_voters;
+mod m3_one_history;
 mod s1_snapshots;
 mod v1_levels;
 
@@ -110,12 +113,12 @@ impl Checker {
         Self { committed: CommittedHistory::new(), all: all() }
     }
 
-    /// Omits L1, for histories without the members' clock readings.
+    /// Omits L1 and K11, for histories without the members' clock readings.
     #[must_use]
     pub fn without_clocks() -> Self {
         Self {
             committed: CommittedHistory::new(),
-            all: all().into_iter().filter(|(name, _)| !name.starts_with("L1 ")).collect(),
+            all: all().into_iter().filter(|(name, _)| !name.starts_with("L1 ") && !name.starts_with("K11 ")).collect(),
         }
     }
 
@@ -155,6 +158,8 @@ impl Checker {
 
 fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
     vec![
+        // A second history also breaks Raft's invariants, but this one names the cause.
+        ("M3 (one history for each cluster ID)", Box::<m3_one_history::OneHistory>::default()),
         ("R1 (one leader per term)", Box::<r01_one_leader::OneLeader>::default()),
         ("R2 (leaders only append)", Box::<r02_append_only::AppendOnly>::default()),
         ("R3 (logs match)", Box::<r03_log_matching::LogMatching>::default()),
@@ -177,6 +182,7 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("K8 (once)", Box::<k8_once::Once>::default()),
         ("K9 (served state never goes back)", Box::<k9_monotonic::Monotonic>::default()),
         ("K10 (ended calls submit nothing)", Box::<k10_ended_calls::EndedCalls>::default()),
+        ("K11 (five minutes of history stay)", Box::<k11_five_minutes::FiveMinutes>::default()),
         ("W1 (ordered)", Box::<w01_ordered::Ordered>::default()),
         ("W2 (unique)", Box::<w02_unique::Unique>::default()),
         ("W3 (reliable)", Box::<w03_reliable::Reliable>::default()),
@@ -201,6 +207,7 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("X6 (observed in order)", Box::<x6_observed::Observed>::default()),
         ("A1 (permissions are enforced)", Box::<a1_authorized::Authorized>::default()),
         ("A2 (old tokens)", Box::<a2_old_tokens::OldTokens>::default()),
+        ("A3 (outsiders are refused)", Box::<a3_outsiders::Outsiders>::default()),
         ("M1 (members)", Box::<m1_members::Members>::default()),
         ("M2 (only voters decide)", Box::<m2_non_voters::NonVoters>::default()),
         ("S1 (snapshots are complete)", Box::<s1_snapshots::Snapshots>::default()),

@@ -386,6 +386,15 @@ const KEYS: &[(&str, &str, Mutation)] = &[
             _ => false,
         })
     }),
+    ("K11", "a member compacts recent history by itself", |history| {
+        at_last_decided(history, |decided| {
+            let Ok(mut entry) = entry::Entry::decode(decided.data.clone()) else { return false };
+            let Some(entry::Command { kind: Some(Kind::Compact(compact)) }) = &mut entry.command else { return false };
+            compact.automatic = true;
+            decided.data = entry.encode_to_vec().into();
+            decided.reply.is_ok()
+        })
+    }),
     ("K7", "one member has a different hash", |history| {
         at_last(history, |observation| match observation {
             Observation::Hashed { hash, .. } => {
@@ -473,7 +482,7 @@ const CLUSTERS: &[(&str, &str, Mutation)] = &[
             _ => false,
         })
     }),
-    ("M1", "a second data directory uses an ID", |history| {
+    ("M3", "a second data directory uses an ID", |history| {
         let started = started(&history)?;
         and_then(history, [Observation::Started(Started { incarnation: started.incarnation ^ 1, ..started })])
     }),

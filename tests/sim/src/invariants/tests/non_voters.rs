@@ -8,10 +8,14 @@ const VOTER: MemberId = MemberId(3);
 const NON_VOTER: MemberId = MemberId(4);
 
 fn alarm(proposer: MemberId, kind: i32, member: u64) -> Observation {
+    proposed(proposer, Kind::Alarm(entry::Alarm { r#type: kind, member, raised: true }))
+}
+
+fn proposed(proposer: MemberId, command: Kind) -> Observation {
     let request_id = Some(entry::RequestId { member: proposer.0, ..Default::default() });
     let entry = entry::Entry {
         header: Some(entry::Header { request_id, required_level: 1, ..Default::default() }),
-        command: Some(entry::Command { kind: Some(Kind::Alarm(entry::Alarm { r#type: kind, member, raised: true })) }),
+        command: Some(entry::Command { kind: Some(command) }),
     };
     Observation::Decided(Box::new(Decided {
         slot: Slot { index: LogIndex(1), term: Term(1), digest: 0, change: false },
@@ -26,7 +30,7 @@ fn alarm(proposer: MemberId, kind: i32, member: u64) -> Observation {
 }
 
 /// Returns what `actor` does in each case.
-fn cases(actor: MemberId) -> [(&'static str, History); 6] {
+fn cases(actor: MemberId) -> [(&'static str, History); 7] {
     let leads =
         |member| Observation::RaftStatus(member, RaftStatus { leading: true, term: Term(2), ..Default::default() });
     let sends = |kind| Observation::Sent(Message::new(kind, actor, MemberId(1), Term(2)));
@@ -38,6 +42,7 @@ fn cases(actor: MemberId) -> [(&'static str, History); 6] {
         ("won term", vec![sends(MessageKind::RequestVoteResponse), leads(MemberId(1))]),
         ("raises an alarm", vec![alarm(actor, 1, actor.0)]),
         ("raises an alarm", vec![alarm(actor, 2, 0)]),
+        ("compacts", vec![proposed(actor, Kind::Compact(entry::Compact { revision: 1, automatic: true }))]),
         ("waits", vec![alarm(VOTER, 2, 1), delays]),
     ]
 }

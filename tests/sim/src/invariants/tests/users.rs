@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use conclave_state::state::Reply;
+use conclave_storage::types::MemberId;
 use conclave_wire::conclave::raft::v1 as entry;
 use prost::Message as _;
 
@@ -20,6 +21,11 @@ pub(super) const MUTATIONS: &[(&str, &str, Mutation)] = &[
     }),
     ("A1", "a user writes a key without permission", |history| {
         at_last_write_of_a_user(history, |caller| caller.user = "nobody".to_owned())
+    }),
+    ("A3", "an outsider is admitted although authentication is on", |history| {
+        let committed = committed(&history);
+        let informed = Some(committed.applied()).filter(|index| committed.is_guarded(*index))?;
+        and_then(history, [Observation::OutsiderAdmitted { member: MemberId(1), informed }])
     }),
     ("A2", "a user reads with an old token", |history| {
         at_last(history, |observation| match observation {
