@@ -84,8 +84,8 @@ impl World {
 
     fn begin_absence(&mut self, voters: &[MemberId]) {
         // Only an initial member can be restored again.
-        let founder = self.remaining_founder().filter(|_| self.options.theme == Some(Theme::Restores));
-        let doomed = founder.or_else(|| voters.choose(&mut self.rng).copied().filter(|_| self.rng.random_ratio(2, 3)));
+        let restored = self.remaining_founder().filter(|_| self.options.theme == Some(Theme::Restores));
+        let doomed = restored.or_else(|| voters.choose(&mut self.rng).copied().filter(|_| self.rng.random_ratio(2, 3)));
         let others: Vec<_> = voters.iter().copied().filter(|voter| Some(*voter) != doomed).collect();
         let absent = *others.choose(&mut self.rng).expect("there are three voters");
 

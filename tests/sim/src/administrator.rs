@@ -1,4 +1,4 @@
-//! The administrator of a cluster with authentication, who follows the manual. `operator` sends the requests, and this
+//! The administrator of a cluster with authentication. It follows the manual. `operator` sends the requests, and this
 //! module restarts the processes:
 //!
 //! - A member that was given a new peer URL is restarted there, and no longer answers at the old one.
@@ -15,7 +15,7 @@ use super::{machine::Machine, schedule::Task, world::World};
 
 const MAX_PAUSE_US: u64 = 2_000_000;
 /// How long a member is stranded before it is restarted.
-const PATIENCE_US: u64 = 5_000_000;
+const RESTART_AFTER_US: u64 = 5_000_000;
 /// Covers a clock that is still frozen, the other members' restarts, the wait before seeds are asked, and elections.
 const REUNION_US: u64 = 35_000_000;
 
@@ -60,7 +60,7 @@ impl World {
                 self.leave_former_addresses(index, &current);
             }
             let stranded_us = self.time_stranded_us(index);
-            if stranded_us >= PATIENCE_US {
+            if stranded_us >= RESTART_AFTER_US {
                 self.help_stranded(index, &current, stranded_us);
             }
         }

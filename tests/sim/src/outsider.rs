@@ -39,8 +39,8 @@ impl World {
         let has_joined = self.guarding(index).is_some_and(|guarding| guarding.has_joined);
         let Some(known) = committed.at(self.machines[index].applied()).filter(|_| !has_joined) else { return urls };
 
-        for founder in &self.first {
-            let (url, machine) = (&founder.peer_urls[0], &self.machines[Self::index_of(founder.id)]);
+        for initial in &self.first {
+            let (url, machine) = (&initial.peer_urls[0], &self.machines[Self::index_of(initial.id)]);
             let is_listed = known.table.members.values().any(|member| member.peer_urls.contains(url));
             if !is_listed && (machine.has_left() || !machine.lifecycle.listens.contains(url)) {
                 urls.push(url.clone());

@@ -1,7 +1,7 @@
 //! Fills a small quota with history. No client compacts it, and no operator clears an alarm, so the members must.
 //!
 //! K11 checks that they keep the last five minutes. K12: once the faults have ended and the history is that old, the
-//! alarm ends, writes succeed, and every voter has room for more.
+//! alarm ends, writes succeed, and every voter has space for more.
 
 use bytes::Bytes;
 use conclave_storage::types::MemberId;
@@ -14,8 +14,8 @@ use super::{
     world::World,
 };
 
-/// The clients write about 700 KiB in five minutes. So the largest quota seldom stops writes, and the others do.
-const QUOTAS_BYTES: [u64; 3] = [160 << 10, 320 << 10, 960 << 10];
+/// The clients write up to 2 MiB in five minutes. So the largest quota rarely stops writes, and the others do.
+const QUOTAS_BYTES: [u64; 3] = [128 << 10, 256 << 10, 2 << 20];
 const LARGE_VALUE_BYTES: usize = 12_000;
 /// Five minutes on the slowest clock, and time for the members to start, compact and clear the alarm.
 const RESUME_US: u64 = 300_000_000 * 5 / 4 + 90_000_000;
@@ -28,10 +28,12 @@ impl World {
         (self.options.theme == Some(Theme::Quota)).then_some(QUOTAS_BYTES[choice])
     }
 
-    /// With a quota, replaces a client's compaction with a large write. All of those go to one key, so that they add
-    /// history but no live data.
+    /// With a quota, replaces the clients' compactions and a third of their puts with large writes. All of those go to
+    /// one key, so that they add history but no live data.
     pub(super) fn mix_in_history(&self, command: Kind, op: Op) -> Kind {
-        if self.quota_bytes().is_none() || !matches!(command, Kind::Compact(_)) {
+        let is_replaced =
+            matches!(command, Kind::Compact(_)) || (matches!(command, Kind::Put(_)) && op.is_multiple_of(3));
+        if self.quota_bytes().is_none() || !is_replaced {
             return command;
         }
         let value = Bytes::from(format!("{op:.<LARGE_VALUE_BYTES$}"));
@@ -53,12 +55,12 @@ impl World {
     }
 
     fn obstacle_to_writes(&self, quota_bytes: u64) -> Option<String> {
-        let lacks_room = |voter: &MemberId| {
+        let lacks_space = |voter: &MemberId| {
             let member = self.machines[Self::index_of(*voter)].member.as_ref();
             member.and_then(|member| member.handle.recent_size()).is_none_or(|bytes| bytes >= quota_bytes / 8 * 7)
         };
 
-        if let Some(voter) = self.available_voters().into_iter().find(lacks_room) {
+        if let Some(voter) = self.available_voters().into_iter().find(lacks_space) {
             return Some(format!("m{voter} has less than an eighth of its quota free"));
         }
         if let Some((_, member)) = self.checker.committed().last().and_then(|last| last.alarms.first()) {

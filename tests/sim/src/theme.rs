@@ -1,6 +1,6 @@
 //! Themes, which steer some seeds towards events that random faults and changes would hardly ever produce.
 //!
-//! A themed run keeps the faults that its seed has drawn.
+//! A themed run keeps the faults that its seed has drawn. It has no recipes, which would take most of its time.
 
 use super::{
     options::Options,
@@ -43,6 +43,7 @@ impl Options {
             users: true,
             changes: true,
             late_members: false,
+            recipes: false,
             // An absence needs a series of changes, each with a quorum of the other members.
             change_ms: 400,
             fault_interval_ms: self.fault_interval_ms.max(2_500),
