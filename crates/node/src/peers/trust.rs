@@ -173,6 +173,8 @@ impl Trust {
     /// Call this once the table includes every change from before this member's start.
     pub fn forget_seeds(&mut self) {
         self.seeds.clear();
+        // The table is now newer than the join response too, so the addresses that it lacks were left.
+        self.listed.extend(std::mem::take(&mut self.members_at_join).into_values().flatten());
     }
 
     fn newer_roster(&self, table: &MemberList) -> Option<&Roster> {
@@ -290,6 +292,17 @@ mod tests {
         let mut restarted = Trust::new(MemberId(5), Addresses::new(), None, trust.departed().to_vec());
         restarted.set_seeds(&["d", "moved"].map(str::to_owned), &[], &table);
         assert_eq!(restarted.seeds_to_ask(&table, SEED_DELAY), ["d", "moved"]);
+    }
+
+    #[test]
+    fn a_new_member_that_has_caught_up_knows_which_addresses_of_its_join_response_were_left() {
+        let table = table(&[(4, "moved"), (5, "e")], &[]);
+        let mut trust = Trust::new(MemberId(5), addresses(&[(4, "d"), (5, "e")]), None, Vec::new());
+        trust.forget_seeds();
+        trust.follow(&table);
+
+        assert_eq!(trust.departed(), ["d"]);
+        assert_eq!(trust.addresses(&table), table.members);
     }
 
     #[test]
