@@ -97,6 +97,7 @@ counts! {
     outsiders_refused: "calls of an outsider refused", rare;
     second_restores_rejected: "members that were restored again, and rejected", with_theme;
     quota_compactions: "compactions near the quota", with_theme;
+    quota_alarms_cleared: "alarms for the quota that the members cleared", with_theme;
     changes_rejected: "membership changes rejected", rare;
     changes_cut: "leader crashes during a membership change", rare;
     admitted: "new members admitted", rare;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use conclave_node::{maintenance::space::Space, stages::apply::decode};
 use conclave_replica::log::LogEntry;
 use conclave_state::{
+    alarm::Alarm,
     error::Error,
     state::{Applied, Reply},
 };
@@ -254,6 +255,7 @@ impl World {
 impl World {
     fn count_change(&mut self, data: &[u8], applied: &Applied) {
         let kind = entry::Entry::decode(data).ok().and_then(|entry| entry.command?.kind);
+        let has_quota = self.quota_bytes().is_some();
         let counts = &mut self.counts;
         let Some(kind) = kind else { return };
         if let Err(error) = &applied.reply {
@@ -275,7 +277,10 @@ impl World {
             Kind::MemberUpdate(_) => counts.members_moved += 1,
             Kind::Compact(r) if r.automatic => counts.quota_compactions += u64::from(applied.reply != Ok(Reply::Done)),
             Kind::Alarm(r) if r.raised => counts.alarms_raised += 1,
-            Kind::Alarm(_) => counts.alarms_cleared += 1,
+            Kind::Alarm(r) => {
+                counts.alarms_cleared += 1;
+                counts.quota_alarms_cleared += u64::from(has_quota && r.member != Alarm::DISKS_FULL.member.0);
+            }
             Kind::UserGrantRole(_)
             | Kind::UserRevokeRole(_)
             | Kind::UserPassword(_)

@@ -133,14 +133,12 @@ fn seeds_with(theme: Theme) -> impl Iterator<Item = u64> {
 }
 
 /// Runs seeds with a theme until all of the `required` counts are above zero. The first seed runs twice.
-fn cover_theme<const N: usize>(theme: Theme, required: fn(&Counts) -> [u64; N]) {
+fn cover_theme<const N: usize>(theme: Theme, members: Option<usize>, required: fn(&Counts) -> [u64; N]) {
     let mut all = Counts::default();
     for seed in seeds_with(theme).take(20) {
-        let (counts, trace) = World::new(seed, None, false).run(RUN_MS);
-        assert!(
-            all.runs > 0 || World::new(seed, None, false).run(RUN_MS).1 == trace,
-            "seed {seed} is not deterministic"
-        );
+        let run = || World::new(seed, members, false).run(RUN_MS);
+        let (counts, trace) = run();
+        assert!(all.runs > 0 || run().1 == trace, "seed {seed} is not deterministic");
         all.add(&counts);
         if !required(&all).contains(&0) {
             return;
@@ -151,7 +149,7 @@ fn cover_theme<const N: usize>(theme: Theme, required: fn(&Counts) -> [u64; N]) 
 
 #[test]
 fn a_majority_with_authentication_finds_itself_through_the_current_member_list() {
-    cover_theme(Theme::Absences, |all| {
+    cover_theme(Theme::Absences, None, |all| {
         [
             all.addresses_left,
             all.members_replaced,
@@ -164,12 +162,12 @@ fn a_majority_with_authentication_finds_itself_through_the_current_member_list()
 
 #[test]
 fn a_member_that_is_restored_again_starts_no_second_history() {
-    cover_theme(Theme::Restores, |all| [all.second_restores_rejected, all.emptied_initial_members_rejected]);
+    cover_theme(Theme::Restores, None, |all| [all.second_restores_rejected, all.emptied_initial_members_rejected]);
 }
 
 #[test]
 fn members_compact_old_history_and_writes_resume() {
-    cover_theme(Theme::Quota, |all| [all.quota_compactions, all.alarms_cleared]);
+    cover_theme(Theme::Quota, Some(3), |all| [all.quota_compactions, all.quota_alarms_cleared]);
 }
 
 /// Only in such long runs do the faults go on while the members compact.
@@ -180,7 +178,7 @@ fn members_compact_old_history_under_faults() {
     for seed in seeds_with(Theme::Quota).take(12) {
         all.add(&World::new(seed, None, false).run(10 * RUN_MS).0);
     }
-    assert!(all.quota_compactions > 0 && all.alarms_cleared > 0 && all.crashes > 0);
+    assert!(all.quota_compactions > 0 && all.quota_alarms_cleared > 0 && all.crashes > 0);
 }
 
 fn with_zookeeper(seeds: std::ops::Range<u64>) {
