@@ -16,8 +16,9 @@ case ${PROFILE:-release} in
     build_in "$target/debug" cargo build --locked --workspace "${@/#/--bin=}" >&2
     ;;
   release)
-    # Even an empty variable replaces the simulator's flag in .cargo/config.toml.
-    export RUSTFLAGS=${RUSTFLAGS:-}
+    # Omit the simulator's flag. Even an empty variable replaces the flags in .cargo/config.toml.
+    RUSTFLAGS=${RUSTFLAGS:-}
+    export RUSTFLAGS=${RUSTFLAGS//--cfg?tokio_unstable/}
     # Cargo keeps these artifacts apart from those of a plain release build, which optimizes every program at link time.
     [ -n "${RUSTC_WRAPPER:-}" ] || export CARGO_PROFILE_RELEASE_LTO=false RUSTC_WRAPPER=$PWD/scripts/rustc-for-release.sh
     # Always the same packages, and programs only: for any other choice cargo would build the server once more.

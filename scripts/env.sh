@@ -27,8 +27,15 @@ if [ -z "${ROCKSDB_LIB_DIR:-}" ]; then
   fi
   export ROCKSDB_LIB_DIR
   [ ! -w . ] || scripts/cargo-config.sh "$ROCKSDB_LIB_DIR"
+else
+  [ ! -w . ] || scripts/cargo-config.sh
 fi
 export ROCKSDB_STATIC=1
+
+# RUSTFLAGS replaces the flags in .cargo/config.toml, but the simulator needs this one.
+if [[ -n ${RUSTFLAGS+set} && $RUSTFLAGS != *tokio_unstable* ]]; then
+  export RUSTFLAGS="$RUSTFLAGS --cfg tokio_unstable"
+fi
 
 # Huge pages make rustc about a tenth faster. Only its allocator reads this; Conclave's programs use others.
 export MALLOC_CONF=${MALLOC_CONF:-thp:always}

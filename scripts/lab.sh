@@ -31,12 +31,17 @@ fi
 programs=${LAB_PROGRAMS:-}
 if [ -z "$programs" ]; then
   . scripts/env.sh
-  profile=${LAB_PROFILE:-debug}
-  release=()
-  [ "$profile" = debug ] || release=(--release)
-  programs=${CARGO_TARGET_DIR:-target}/$profile
-  scripts/static-ctl.sh "$programs" cargo build --quiet --locked --workspace "${release[@]}" \
-    --bin conclave --bin conclavectl --bin conclave-operator --bin kubectl-conclave --bin lab
+  target=${CARGO_TARGET_DIR:-target}
+  programs=$target/${LAB_PROFILE:-debug}
+  product=(conclave conclavectl conclave-operator kubectl-conclave)
+  if [ "${LAB_PROFILE:-debug}" = debug ]; then
+    scripts/static-ctl.sh "$programs" cargo build --quiet --locked --workspace "${product[@]/#/--bin=}" --bin lab
+  else
+    # A build of the whole workspace would give the programs the simulator's tokio.
+    PROFILE=release scripts/build.sh "${product[@]}" >/dev/null
+    cargo build --quiet --locked --workspace --bin lab
+    cp --remove-destination "$target/debug/lab" "$programs"
+  fi
 fi
 
 # Short: sockets have their paths in it.

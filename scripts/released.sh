@@ -42,7 +42,9 @@ if [ ! -x "$out/${programs[-1]}" ]; then
     cd "$work/source"
     export CARGO_TARGET_DIR=$work/target CARGO_INCREMENTAL=0
     if [ "$profile" = release ]; then
-      PROFILE=release scripts/build.sh "${programs[@]}"
+      # Benchmarks compare with this build, so it must omit the simulator's flag too.
+      RUSTFLAGS=${RUSTFLAGS:-}
+      RUSTFLAGS=${RUSTFLAGS//--cfg?tokio_unstable/} PROFILE=release scripts/build.sh "${programs[@]}"
     else
       # Tests with timeouts may run beside this build.
       nice cargo build --quiet --locked -p conclave-server -p conclavectl -p conclave-operator "${programs[@]/#/--bin=}"

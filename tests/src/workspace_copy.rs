@@ -61,12 +61,16 @@ impl WorkspaceCopy {
         self.dir.join("source")
     }
 
-    /// Runs Cargo in the copy, and returns its messages.
+    /// Runs Cargo on the copy, and returns its messages.
+    ///
+    /// Cargo starts in the workspace, to read its `.cargo/config.toml`. With other flags, it would compile every
+    /// dependency again, and build a simulator that refuses to run.
     pub fn cargo(&self, arguments: &[&str]) -> Result<Vec<Value>> {
         let output = cargo()
             .args(arguments)
             .arg("--message-format=json-render-diagnostics")
-            .current_dir(self.root())
+            .arg("--manifest-path")
+            .arg(self.root().join("Cargo.toml"))
             .env("CARGO_BUILD_BUILD_DIR", target_dir())
             .env("CARGO_TARGET_DIR", self.dir.join("target"))
             .stderr(Stdio::inherit())
@@ -77,7 +81,7 @@ impl WorkspaceCopy {
         Ok(serde_json::Deserializer::from_slice(&output.stdout).into_iter().collect::<Result<_, _>>()?)
     }
 
-    /// Runs Cargo in the copy, and returns the path of the program or test called `name`.
+    /// Runs Cargo on the copy, and returns the path of the program or test called `name`.
     pub fn build(&self, arguments: &[&str], name: &str) -> Result<PathBuf> {
         let messages = self.cargo(arguments)?;
         let mut about_target = messages.iter().filter(|message| message["target"]["name"] == name);

@@ -175,6 +175,52 @@ fn all_suites_use_the_same_features() {
     none("the default members lack features of these packages", &different);
 }
 
+/// Runs `scripts/build.sh` in a fresh copy of the scripts, for a caller with a RocksDB of its own. Returns the
+/// configuration that it writes, and the `RUSTFLAGS` and arguments that Cargo gets.
+fn planned_build(profile: &str, rustflags: Option<&str>) -> [String; 3] {
+    const SCRIPT: &str = r#"
+        mkdir scripts && cp "$0"/scripts/{build,env,cargo-config}.sh scripts
+        echo '#!/bin/sh' | tee scripts/setup.sh >cargo
+        echo 'printf %s "${RUSTFLAGS-unset}" >flags; printf %s "$*" >arguments' >>cargo
+        chmod +x cargo scripts/setup.sh
+        PATH=$PWD:$PATH ROCKSDB_LIB_DIR=own scripts/build.sh
+    "#;
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut bash = Command::new("bash");
+    bash.args(["-ec", SCRIPT]).arg(root()).current_dir(&directory).env("PROFILE", profile).env_remove("RUSTFLAGS");
+    let output = bash.envs(rustflags.map(|flags| ("RUSTFLAGS", flags))).output().expect("bash starts");
+    assert!(output.status.success(), "{output:?}");
+    [".cargo/config.toml", "flags", "arguments"]
+        .map(|name| fs::read_to_string(directory.path().join(name)).expect(name))
+}
+
+#[test]
+fn development_builds_have_the_simulators_flag() {
+    let [config, flags, _] = planned_build("dev", None);
+    assert!(config.contains("tokio_unstable") && !config.contains("ROCKSDB"), "{config}");
+    assert_eq!(flags, "unset");
+
+    let [_, flags, _] = planned_build("dev", Some("-Dwarnings"));
+    assert_eq!(flags, "-Dwarnings --cfg tokio_unstable");
+}
+
+#[test]
+fn releases_omit_the_simulators_flag_and_features() {
+    for (given, expected) in [(None, ""), (Some("-Dwarnings"), "-Dwarnings"), (Some("--cfg=tokio_unstable"), "")] {
+        let [_, flags, _] = planned_build("release", given);
+        assert_eq!(flags.trim(), expected, "RUSTFLAGS={given:?}");
+    }
+
+    let [.., arguments] = planned_build("release", None);
+    let is_selection = |word: &&str| !["build", "--release", "--locked"].contains(word) && !word.starts_with("--bin");
+    let has_test_util = |selection: &[&str]| {
+        let tree = cargo_tree(&[selection, &["--edges=normal,build", "--format={p} [{f}]"]].concat());
+        tree.lines().any(|line| line.starts_with("tokio v") && line.contains("test-util"))
+    };
+    assert!(has_test_util(&["--workspace"]));
+    assert!(!has_test_util(&arguments.split(' ').filter(is_selection).collect::<Vec<_>>()), "cargo {arguments}");
+}
+
 #[test]
 fn make_test_builds_without_the_operator() {
     assert!(!dependencies("conclave-tests", "normal,build,dev").contains("conclave-operator"));

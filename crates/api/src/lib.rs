@@ -18,6 +18,7 @@
 //! - Every call reaches the audit log, if it is enabled (`audit`).
 //! - Every call is counted once as started and once as handled, even if its client disconnects
 //!   (`services::streams_end_with_the_right_status`).
+//! - The decisions of a lock session use only tokio's clock and `Handle::random`, because the simulator runs them.
 //!
 //! # Request path
 //! Every call passes through one pipeline. [`check_headers`] makes grpc-go's checks (content type, timeout, method, path), and
@@ -49,13 +50,17 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use conclave_net::tls::Certificates;
 use conclave_node::{handle::Handle, metrics::Calls};
 use conclave_registry::Registry;
 use conclave_state::{error::Error, memory::Budget};
 use conclave_storage::types::{ClusterId, MemberId, Revision, Term};
 use conclave_wire::etcdserverpb as pb;
-use tokio::sync::{Semaphore, watch::Receiver};
+use tokio::{
+    sync::{Semaphore, watch::Receiver},
+    time::Instant,
+};
 
 use self::{
     lock_session::sweepers::Sweepers,
@@ -147,6 +152,7 @@ pub struct Api {
     handle: Handle,
     cluster: ClusterId,
     member: MemberId,
+    started: Instant,
     limits: Limits,
     readers: Arc<Readers>,
     memory: Budget,
@@ -181,6 +187,8 @@ pub struct Api {
 /// State shared by the services of all runtimes.
 #[derive(Clone)]
 pub struct Common {
+    /// The time from which all runtimes count the intervals of their periodic checks.
+    pub started: Instant,
     pub limits: Limits,
     pub readers: Arc<Readers>,
     pub memory: Budget,
@@ -216,6 +224,7 @@ impl Api {
             member: status.member,
             auth_changes: AuthChanges::new(handle.published().clone(), common.jwt.clone(), Arc::clone(&common.oidc)),
             handle,
+            started: common.started,
             limits: common.limits,
             readers: common.readers,
             memory: common.memory,
@@ -262,6 +271,11 @@ impl Api {
             return Err(Error::RequestTooLarge);
         }
         Ok(())
+    }
+
+    /// Returns the idempotency key for a write that this member may repeat.
+    fn new_idempotency_key(&self) -> Bytes {
+        [self.handle.random().to_le_bytes(), self.handle.random().to_le_bytes()].concat().into()
     }
 
     fn header(&self, revision: Revision, term: Term) -> pb::ResponseHeader {

@@ -4,7 +4,6 @@
 use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
-use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{
     error::Error,
     mvcc::{self, KeyRange, ReadView},
@@ -68,10 +67,9 @@ pub(super) enum ClientRequest {
     EarlyRead {
         op: Op,
     },
-    /// Renews or shortens a lease.
+    /// Renews a lease.
     Lease {
         lease: LeaseId,
-        op: LeaseOp,
         called: Vec<(MemberId, u64)>,
     },
     /// Lists the members.
@@ -91,17 +89,10 @@ pub(super) enum Requester {
         index: usize,
         boot: u64,
     },
-    /// A lock client, in one of its sessions.
+    /// A lock client that writes under the lock with this ID.
     Holder {
         at: usize,
-        generation: u64,
-    },
-    /// The member that serves a lock client's stream.
-    Stream {
-        at: usize,
-        generation: u64,
-        stream: u64,
-        requested_ms: u64,
+        lock: u64,
     },
     Tenant {
         session: i64,
@@ -117,7 +108,6 @@ impl fmt::Display for Requester {
             Self::Operator(operator) => write!(f, "operator {operator}"),
             Self::NewMember { index, .. } => write!(f, "newcomer m{}", index + 1),
             Self::Holder { at, .. } => write!(f, "holder {at}"),
-            Self::Stream { at, stream, .. } => write!(f, "stream {stream} of holder {at}"),
             Self::Tenant { session, .. } => write!(f, "tenant {session:x}"),
             Self::Nobody => write!(f, "nobody"),
         }
@@ -266,8 +256,8 @@ impl World {
     }
 
     fn renew(&mut self, client: usize, member: usize) {
-        let (lease, op) = (self.leases.any(&mut self.rng), LeaseOp::Renew { stream: 0 });
-        let query = ClientRequest::Lease { lease, op, called: self.clocks() };
+        let lease = self.leases.any(&mut self.rng);
+        let query = ClientRequest::Lease { lease, called: self.clocks() };
         self.submit(Pending { by: Requester::Client(client), member, query });
     }
 
@@ -282,21 +272,13 @@ impl World {
             _ => None,
         });
         if let Some(lease) = revoked.filter(|_| self.serving().contains(&leader)) {
-            let query = ClientRequest::Lease { lease, op: LeaseOp::Renew { stream: 0 }, called: self.clocks() };
+            let query = ClientRequest::Lease { lease, called: self.clocks() };
             self.submit(Pending { by: Requester::Nobody, member: leader, query });
         }
     }
 
-    pub(super) fn renewed(
-        &mut self,
-        by: Requester,
-        lease: LeaseId,
-        op: LeaseOp,
-        ttl_ms: Option<i64>,
-        called: Vec<(MemberId, u64)>,
-    ) {
-        let is_handled = op.renews() && self.handle_session_renewal(by, ttl_ms);
-        if let Some(ttl_ms) = ttl_ms.filter(|_| is_handled) {
+    pub(super) fn renewed(&mut self, by: Requester, lease: LeaseId, ttl_ms: Option<i64>, called: Vec<(MemberId, u64)>) {
+        if let Some(ttl_ms) = ttl_ms {
             self.counts.leases_renewed += 1;
             self.trace(format_args!("{by} renewed lease {lease}"));
             self.observe(&Observation::Renewed(Renewed { lease, ttl_ms, called }));
@@ -311,7 +293,7 @@ impl World {
             _ => {}
         }
         match by {
-            Requester::Holder { at, generation } => self.handle_holder_response(at, generation, Some(&response)),
+            Requester::Holder { at, lock } => self.holders[at].complete_write(lock),
             Requester::Tenant { session, call } => self.handle_tenant_response(session, call, Some(&response)),
             _ => {}
         }
@@ -370,14 +352,8 @@ impl World {
             Requester::Client(client) => client,
             Requester::Operator(operator) => return self.operators.busy[operator] = false,
             Requester::NewMember { index, boot } => return self.retry_join(index, boot),
-            Requester::Holder { at, generation: boot } if !healthy => {
-                return self.handle_holder_response(at, boot, None);
-            }
-            Requester::Stream { at, generation: boot, stream, .. } if !healthy => {
-                return self.not_renewed(at, (boot, stream));
-            }
             Requester::Tenant { session, call } if !healthy => return self.handle_tenant_response(session, call, None),
-            Requester::Holder { .. } | Requester::Stream { .. } | Requester::Tenant { .. } | Requester::Nobody => {
+            Requester::Holder { .. } | Requester::Tenant { .. } | Requester::Nobody => {
                 return;
             }
         };

@@ -172,6 +172,10 @@ counts! {
     sessions_moved: "sessions resumed on another stream", rare;
     streams_broken: "broken session streams reported to the leader", rare;
     promises_run_out: "silent session streams that ended with their last promise", rare;
+    resumed_beside_paused: "sessions resumed while an old stream lived on a paused member", rare;
+    late_keys: "keys that a replaced stream wrote or was granted", rare;
+    shared_promises: "promises in response to another session's heartbeat", rare;
+    session_ends_reported: "ends of sessions that a member reported", rare;
     locks_held: "lock acquisitions", rare;
     locks_early: "lock acquisitions before the release was logged", rarely;
     jobs_repeated: "jobs that were claimed again", with_recipes;

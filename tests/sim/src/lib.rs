@@ -4,6 +4,9 @@
 //! randomness (`probe`), disks ([`disk`], `volume`), connections (`peers`, `network`, `snapshots`) and scheduling (`start`,
 //! `steps`, `requests`). The seed decides every delay and every fault, and which kinds of fault occur at all ([`Options`]).
 //!
+//! Lock clients (`holders`) speak the session protocol to the server's own handlers, which run on a paused clock
+//! (`api_runtime`).
+//!
 //! Operators change the membership (`operator`), new members join and removed ones exit (`new_members`). Machine `n` is
 //! always member `n`. A removed member keeps its machine for a while, so that it can be started by mistake.
 //!
@@ -41,6 +44,7 @@ pub mod permissions;
 pub mod situation;
 pub mod table;
 
+mod api_runtime;
 mod commands;
 mod counts;
 mod options;

@@ -5,19 +5,22 @@
 //!
 //! X5: every lock client acquires the lock once more.
 //!
+//! X8: no live session keeps a lock key that its client does not want. A client ends its session only once it has none.
+//!
 //! L3: an unrenewed lease expires in time. No bound holds during faults, so timing starts when all members follow one
 //! leader and all clients are done.
 
 use std::collections::BTreeSet;
 
-use conclave_state::mvcc;
+use conclave_state::{lease, mvcc};
 use conclave_storage::types::{LogIndex, MemberId, Revision};
 use rand::RngExt;
 
 use super::{
     clients::Pending,
-    holders::Holder,
+    holders::{Holder, TTL_MS},
     machine::Machine,
+    member::Member,
     observation::{Observation, PastRead},
     options::Options,
     oracle::{ORACLE, all_keys, collect, contents},
@@ -76,13 +79,18 @@ impl World {
             }
             previous_backlog = backlog;
 
+            if now_us >= end_us
+                && let Some(key) = (0..self.holders.len()).find_map(|at| self.unwanted_key(at))
+            {
+                panic!("seed {}: X8 (unwanted keys are deleted) is broken: {key:?} blocks the queue", self.seed);
+            }
             assert!(now_us < end_us, "seed {}: R12 (liveness) is broken: {}", self.seed, self.describe_unsettled());
             calm = self
                 .agreed_leader()
                 .filter(|_| self.quorum_has_committed_log())
                 .map(|leader| calm.filter(|(before, _)| *before == leader).unwrap_or((leader, now_us)));
-            let late = calm.is_some_and(|(_, since_us)| now_us > since_us + LATE_US) && self.leases() > 0;
-            assert!(!late, "seed {}: L3 (never late) is broken: {} leases should have ended", self.seed, self.leases());
+            let late = calm.map_or(0, |(_, since_us)| self.late_leases(now_us - since_us));
+            assert!(late == 0, "seed {}: L3 (never late) is broken: {late} leases should have ended", self.seed);
             let task = self.schedule.next().expect("clock ticks never end");
             self.execute(task);
         }
@@ -125,7 +133,7 @@ impl World {
                 .iter()
                 .any(|machine| table.removed.contains(&machine.id) && self.can_learn(machine, &existing))
             && self.clients.iter().all(super::clients::Client::is_done)
-            && self.holders.iter().all(Holder::is_done)
+            && self.holders_are_done()
             && self.tenants.are_done()
             && self.zookeeper_is_settled()
             && self.members().all(|machine| {
@@ -147,7 +155,7 @@ impl World {
 
     /// Returns the leader that all members follow, once all clients are done.
     fn agreed_leader(&self) -> Option<MemberId> {
-        if !self.clients.iter().all(super::clients::Client::is_done) || !self.holders.iter().all(Holder::is_done) {
+        if !self.clients.iter().all(super::clients::Client::is_done) || !self.holders_are_done() {
             return None;
         }
         let mut leaders = self.members().map(|machine| machine.member.as_ref()?.raft_status.leader);
@@ -169,13 +177,16 @@ impl World {
         caught_up.count() > voters.len() / 2
     }
 
-    /// Returns the lowest lease count among the members.
-    fn leases(&self) -> usize {
-        self.members()
-            .filter_map(|machine| machine.member.as_ref())
-            .map(super::member::Member::leases)
-            .min()
-            .unwrap_or(0)
+    /// Returns how many leases should have expired after `calm_us`, on the member that has the fewest.
+    fn late_leases(&self, calm_us: u64) -> usize {
+        let Some(overdue_us) = calm_us.checked_sub(LATE_US + 1) else { return 0 };
+        // Long sessions get the rest of their TTL too. They exist only while all clocks run at the true rate.
+        let max_ttl_ms = TTL_MS + (overdue_us / 1_000).cast_signed();
+        let count_late = |member: &Member| {
+            let leases = lease::all(&member.state().read_view().view);
+            leases.iter().filter(|(_, grant)| grant.ttl_ms <= max_ttl_ms).count()
+        };
+        self.members().filter_map(|machine| machine.member.as_ref()).map(count_late).min().unwrap_or(0)
     }
 
     /// The machines that belong to the cluster and can take part.

@@ -18,6 +18,7 @@ use conclave_replica::{
 use conclave_state::state::State;
 
 use super::{
+    api_runtime::ApiRuntime,
     disk::SimDir,
     observation::{Slot, digest},
 };
@@ -35,6 +36,8 @@ pub(super) struct Member {
     pub(super) handle: Handle,
     /// The ZooKeeper front end, once a client has connected.
     pub(super) zookeeper: Option<Rc<conclave_zookeeper::Worker>>,
+    /// The handlers of lock sessions, once a client has connected.
+    pub(super) api: Option<ApiRuntime>,
     /// Raft's status as the checker last saw it.
     pub(super) raft_status: RaftStatus,
     /// The virtual time of the next scheduled Raft timer.
@@ -66,6 +69,7 @@ impl Member {
             node,
             handle,
             zookeeper: None,
+            api: None,
             raft_status: RaftStatus::default(),
             timer_us: None,
             dispatch,

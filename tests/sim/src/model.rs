@@ -438,6 +438,23 @@ fn holds_for(kv: &KeyValue, compare: &pb::Compare) -> bool {
 fn repeated_reply(first: &Expected) -> Result<Reply, Error> {
     match first.reply.clone()? {
         Reply::Put(put) => Ok(Reply::Put(pb::PutResponse { prev_kv: None, ..put })),
-        _ => unimplemented!("simulated clients give keys to puts only"),
+        Reply::Txn(txn) => Ok(Reply::Txn(repeated_txn(txn, first.revision))),
+        _ => unimplemented!("only puts and transactions have keys in the simulator"),
     }
+}
+
+/// Every operation of a repeated transaction reports the revision of the whole, and reads nothing.
+fn repeated_txn(mut txn: pb::TxnResponse, revision: Revision) -> pb::TxnResponse {
+    let header = Some(pb::ResponseHeader { revision: revision.0, ..Default::default() });
+    for op in &mut txn.responses {
+        op.response = op.response.take().map(|response| match response {
+            Response::ResponsePut(_) => Response::ResponsePut(pb::PutResponse { header, prev_kv: None }),
+            Response::ResponseDeleteRange(pb::DeleteRangeResponse { deleted, .. }) => {
+                Response::ResponseDeleteRange(pb::DeleteRangeResponse { header, deleted, prev_kvs: Vec::new() })
+            }
+            Response::ResponseRange(_) => Response::ResponseRange(pb::RangeResponse { header, ..Default::default() }),
+            Response::ResponseTxn(nested) => Response::ResponseTxn(repeated_txn(nested, revision)),
+        });
+    }
+    txn
 }

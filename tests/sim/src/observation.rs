@@ -116,6 +116,21 @@ pub enum Observation {
         token: Revision,
         revision: Revision,
     },
+    /// A client was told that an acquisition is over, and that its key is gone.
+    LockEnded {
+        key: Bytes,
+        token: Revision,
+    },
+    /// A client relies on its session until this true time.
+    Promised {
+        session: LeaseId,
+        until_ms: u64,
+    },
+    /// A client was told that its session has ended. `is_protected` says whether it still relied on a promise.
+    SessionEnded {
+        session: LeaseId,
+        is_protected: bool,
+    },
     Watch(WatcherId, Watch),
     /// A member returned keys to a user with authentication on.
     KeysReturned(ReturnedKeys),

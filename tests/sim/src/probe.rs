@@ -10,10 +10,14 @@ use conclave_node::stages::apply::decode;
 use conclave_replica::{
     host::Simulator,
     log::LogEntry,
-    raft::{core::RaftStatus, driver::Effects, message::MessageKind},
+    raft::{
+        core::RaftStatus,
+        driver::Effects,
+        message::{LeaseOp, MessageKind},
+    },
 };
 use conclave_state::state::{Applied, changes_membership};
-use conclave_storage::types::{LogIndex, MemberId, Term};
+use conclave_storage::types::{LeaseId, LogIndex, MemberId, Term};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -50,6 +54,8 @@ pub(super) struct RaftStep {
     pub(super) log_reset: Option<(LogIndex, Term)>,
     pub(super) logged: Vec<Slot>,
     pub(super) reads_confirmed: usize,
+    /// The sessions whose streams were reported as broken, and the time that each has left.
+    pub(super) shortened: Vec<(LeaseId, u64)>,
 }
 
 /// Returns the proposer and the call of each write that a step appended as leader, or forwarded.
@@ -66,6 +72,13 @@ fn submitted_calls(effects: &Effects) -> impl Iterator<Item = (MemberId, u64)> {
         // A leader passes membership changes on to its successor, so they can return to their proposer as messages.
         let is_traced = header.wall_clock_ms != 0 && !changes_membership(&entry.command?.kind?);
         is_traced.then_some((MemberId(header.request_id?.member), header.wall_clock_ms.cast_unsigned()))
+    })
+}
+
+fn shortened_sessions(effects: &Effects) -> impl Iterator<Item = (LeaseId, u64)> {
+    effects.lease_queries.iter().filter_map(|(_, received)| match received.query.op {
+        LeaseOp::Shorten { remaining_ms, .. } => Some((received.query.id, remaining_ms)),
+        _ => None,
     })
 }
 
@@ -112,6 +125,7 @@ impl Simulator for Probe {
             log_reset: batch.and_then(|batch| batch.reset),
             logged: batch.iter().flat_map(|batch| &batch.entries).map(slot).collect(),
             reads_confirmed: effects.reads.as_ref().map_or(0, |reads| reads.tokens.len()),
+            shortened: shortened_sessions(effects).collect(),
         };
     }
 

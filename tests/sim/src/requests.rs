@@ -7,7 +7,6 @@ use std::{
 };
 
 use conclave_node::{handle::Handle, startup::join::JoinResponse};
-use conclave_replica::raft::message::LeaseOp;
 use conclave_state::{error::Error, lease::Pace, members, mvcc::ReadView, state::Applied};
 use conclave_storage::types::{LogIndex, Revision};
 use conclave_wire::conclave::raft::v1::Entry;
@@ -52,14 +51,8 @@ async fn handle(handle: Handle, request: ClientRequest, pace: Pace) -> Result<Re
             handle.readiness().wait_for(|readiness| readiness.obstacle().is_none()).await;
             Response::View(handle.read_view())
         }
-        ClientRequest::Lease { lease, op, .. } => Response::Lease(match op {
-            LeaseOp::Renew { stream } => handle.session_renew(lease, stream, pace).await?,
-            LeaseOp::Shorten { stream, remaining_ms } => {
-                handle.session_broke(lease, stream, remaining_ms).await.map(|()| None)?
-            }
-            LeaseOp::RenewZooKeeper => unreachable!("ZooKeeper connections renew their own sessions"),
-            LeaseOp::Nothing => handle.lease_remaining(lease).await?.map(|time| time.granted_ms),
-        }),
+        // Stream 0 stands for a lease that is not a session.
+        ClientRequest::Lease { lease, .. } => Response::Lease(handle.session_renew(lease, 0, pace).await?),
         ClientRequest::Join(call) => Response::Join(call.answer(&handle).await),
     })
 }
@@ -75,7 +68,7 @@ impl World {
         let pace = if may_wait && id.is_multiple_of(2) { Pace::Shared } else { Pace::Urgent };
         let member = self.machines[pending.member].member.as_ref().expect("it serves");
         let handler = Box::pin(handle(member.handle.clone(), pending.query.clone(), pace));
-        if let ClientRequest::Lease { lease, op: LeaseOp::Renew { .. }, .. } = pending.query {
+        if let ClientRequest::Lease { lease, .. } = pending.query {
             self.observe(&Observation::RenewalBegan(id, lease));
         }
         let is_impatient =
@@ -170,8 +163,8 @@ impl World {
                 self.observe(&Observation::Responded(op, ClientResponse::Members { applied, members }));
                 self.advance(by, true);
             }
-            (ClientRequest::Lease { lease, op: options, called }, Ok(Response::Lease(ttl_ms)), _) => {
-                self.renewed(by, lease, options, ttl_ms, called);
+            (ClientRequest::Lease { lease, called }, Ok(Response::Lease(ttl_ms)), _) => {
+                self.renewed(by, lease, ttl_ms, called);
             }
             (ClientRequest::Join(call), Ok(Response::Join(response)), _) => {
                 let Requester::NewMember { index: slot, boot } = by else {

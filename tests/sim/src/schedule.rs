@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use conclave_replica::raft::message::Message;
-use conclave_storage::types::{LeaseId, MemberId};
+use conclave_storage::types::MemberId;
+
+use super::api_runtime::{Frame, StreamId};
 
 /// The threads of a member, each scheduled on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,10 +18,12 @@ pub(super) enum Thread {
     Watch,
     Reclaim,
     CatchUp,
+    /// The runtime of the lock sessions' handlers.
+    Api,
 }
 
 impl Thread {
-    pub(super) const COUNT: usize = 7;
+    pub(super) const COUNT: usize = 8;
 }
 
 /// A scheduled event. A process's events carry its boot number, and are dropped if it has died.
@@ -80,29 +84,10 @@ pub(super) enum Task {
     /// Polls the recipe clients.
     Tenants,
     ZooKeeper,
-    /// A session heartbeat reaches the member.
-    Heartbeat {
-        at: usize,
-        generation: u64,
-        stream: u64,
-        number: u64,
-    },
-    /// A heartbeat response reaches the client: its locks are safe for `safe_ms`.
-    Promise {
-        at: usize,
-        generation: u64,
-        stream: u64,
-        number: u64,
-        safe_ms: u64,
-    },
-    /// The member reports that a stream of a session has ended.
-    StreamBroke {
-        member: usize,
-        generation: u64,
-        lease: LeaseId,
-        stream: u64,
-        remaining_ms: u64,
-    },
+    /// A frame of a session's stream reaches the other end.
+    Frame(StreamId, Box<Frame>),
+    /// The members with session streams check their timers.
+    ApiTimers,
     /// Advances a snapshot transfer.
     Snapshot(u64),
     PastRead,

@@ -87,6 +87,7 @@ impl World {
                     self.wake_thread(index, Thread::Watch);
                 }
             }
+            Thread::Api => self.step_api(index),
             Thread::Reclaim => {
                 node.step_reclaim();
                 // RocksDB also flushes by itself, when its buffers are full.
@@ -131,7 +132,7 @@ impl World {
     fn observe_raft_step(
         &mut self,
         index: usize,
-        RaftStep { raft_status, log_reset, logged, reads_confirmed }: RaftStep,
+        RaftStep { raft_status, log_reset, logged, reads_confirmed, shortened }: RaftStep,
     ) {
         let machine = &mut self.machines[index];
         let before = std::mem::replace(
@@ -144,6 +145,11 @@ impl World {
             self.observe(&Observation::Submitted(id, call));
         }
         self.counts.read_rounds += reads_confirmed as u64;
+        for (lease, remaining_ms) in shortened {
+            self.counts.streams_broken += 1;
+            self.trace(format_args!("m{id} may expire session {:x} in {remaining_ms} ms", lease.0));
+            self.observe(&Observation::Shortened { lease, remaining_ms, called: self.clocks() });
+        }
         if let Some(base) = log_reset {
             self.observe(&Observation::LogBegins(id, base));
         }

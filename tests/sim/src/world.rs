@@ -1,13 +1,12 @@
 //! The simulation's main loop. It runs scheduled events and reports every observation to the checker.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use conclave_replica::raft::core::first_conf_state;
 use conclave_state::members::{self, Member as MemberRecord};
 use conclave_storage::{
     engine::MemoryEngine,
-    types::{ClusterId, MemberId, Revision},
+    types::{ClusterId, MemberId},
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -18,7 +17,7 @@ use super::{
     clients::{Client, SlowReader},
     commands::Leases,
     counts::Counts,
-    holders::{HOLDERS, Holder},
+    holders::{HOLDERS, Holder, Streams},
     invariants::Checker,
     machine::Machine,
     nemesis::ActiveFault,
@@ -60,8 +59,8 @@ pub struct World {
     pub(super) holders: Vec<Holder>,
     pub(super) tenants: Tenants,
     pub(super) zookeeper: ZooKeeperClients,
-    /// Released waiter keys, with the member that handled each release.
-    pub(super) released: BTreeSet<(usize, Revision, Bytes)>,
+    /// The session streams that have not ended at their members.
+    pub(super) streams: Streams,
     pub(super) slow: Option<SlowReader>,
     pub(super) active_faults: BTreeMap<u64, ActiveFault>,
     pub(super) transfers: BTreeMap<u64, Transfer>,
@@ -102,6 +101,7 @@ impl World {
     }
 
     fn with(seed: u64, options: Options, mut rng: ChaCha8Rng, trace: bool) -> Self {
+        super::api_runtime::require_seeded_tokio();
         let ids: Vec<_> = (1..=options.members as u64).map(MemberId).collect();
         let record = |id: &MemberId| MemberRecord::initial(*id, vec![format!("http://m{id}:2380")]);
         let first: Vec<_> = ids.iter().map(record).collect();
@@ -129,10 +129,10 @@ impl World {
             requests: BTreeMap::new(),
             watchers,
             leases: Leases::new(options.reused_leases),
-            holders: (0..if options.drift { 0 } else { HOLDERS }).map(|_| Holder::new()).collect(),
+            holders: (0..if options.drift { 0 } else { HOLDERS }).map(|_| Holder::default()).collect(),
             tenants: Tenants::default(),
             zookeeper: ZooKeeperClients::default(),
-            released: BTreeSet::new(),
+            streams: BTreeMap::new(),
             slow: None,
             active_faults: BTreeMap::new(),
             transfers: BTreeMap::new(),
@@ -212,9 +212,7 @@ impl World {
         for watcher in 0..self.watchers.len() {
             self.schedule.after(1_000, Task::Watcher(watcher));
         }
-        for holder in 0..self.holders.len() {
-            self.schedule.after(2_000_000, Task::Holder(holder));
-        }
+        self.start_holders();
         if self.options.recipes {
             self.schedule.after(2_000_000, Task::Tenants);
         }
@@ -248,7 +246,6 @@ impl World {
             | Task::Join { member, boot }
             | Task::Dial { member, boot }
             | Task::Leave { member, boot }
-            | Task::StreamBroke { member, generation: boot, .. }
                 if self.machines[member].boot != boot => {}
             Task::Tick { member, .. }
             | Task::Step { member, .. }
@@ -256,7 +253,6 @@ impl World {
             | Task::Join { member, .. }
             | Task::Dial { member, .. }
             | Task::Leave { member, .. }
-            | Task::StreamBroke { member, .. }
                 if self.is_paused(member) =>
             {
                 self.postpone(member, task)
@@ -281,15 +277,8 @@ impl World {
             Task::Holder(holder) => self.holder(holder),
             Task::Tenants => self.tenants(),
             Task::ZooKeeper => self.step_zookeeper(),
-            Task::Heartbeat { at, generation: boot, stream, number } => {
-                self.heartbeat_arrives(at, boot, stream, number)
-            }
-            Task::Promise { at, generation: boot, stream, number, safe_ms } => {
-                self.promise_arrives(at, (boot, stream), number, safe_ms);
-            }
-            Task::StreamBroke { member, lease, stream, remaining_ms, .. } => {
-                self.stream_broke(member, lease, stream, remaining_ms);
-            }
+            Task::Frame(stream, frame) => self.session_frame_arrives(stream, *frame),
+            Task::ApiTimers => self.check_api_timers(),
             Task::PastRead => self.past_read(),
             Task::Fault => self.inject_fault(),
             Task::ClearFault(fault) => self.clear_fault(fault),
@@ -350,12 +339,14 @@ impl World {
     pub(super) fn wake(&mut self, member: usize) {
         let Some(running) = &mut self.machines[member].member else { return };
         let (woken, queued) = (running.dispatch(), running.node.queued());
+        let has_api_work = running.api.as_ref().is_some_and(|api| api.has_work());
         woken.into_iter().for_each(|request| self.schedule_poll(request));
         let due = [
             (Thread::Raft, queued.raft > 0),
             (Thread::Log, queued.log > 0),
             (Thread::Apply, queued.apply > 0),
             (Thread::CatchUp, queued.catch_up_reader > 0),
+            (Thread::Api, has_api_work),
         ];
         for (thread, _) in due.into_iter().filter(|(_, due)| *due) {
             self.wake_thread(member, thread);
@@ -384,7 +375,7 @@ impl World {
         let rng = &mut self.rng;
         let default = match thread {
             Thread::Apply if stalled => return 100_000,
-            Thread::Raft | Thread::Apply | Thread::Watch => step_delay_us,
+            Thread::Raft | Thread::Apply | Thread::Watch | Thread::Api => step_delay_us,
             Thread::Log if slow => return rng.random_range(50_000..600_000),
             Thread::Log | Thread::CatchUp => sync_us,
             Thread::Watermark => return 100_000,

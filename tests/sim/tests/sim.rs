@@ -210,6 +210,33 @@ fn zookeeper_ordering_holds_in_many_seeds() {
     with_zookeeper(11..111);
 }
 
+fn with_lock_sessions(seeds: std::ops::Range<u64>) {
+    let mut all = Counts::default();
+    for seed in seeds {
+        println!("seed {seed}");
+        let quiet = World::new(seed, Some(3), false).options().healed();
+        let faults = Options { pauses: true, apply_stalls: true, loss: true, fault_interval_ms: 2_000, ..quiet };
+        let options = Options { drift: false, recipes: false, zookeeper: false, clients: 1, think_ms: 500, ..faults };
+        let (counts, trace) = World::of(seed, options, false).run(RUN_MS);
+        assert_eq!(World::of(seed, options, false).run(RUN_MS).1, trace, "seed {seed} is not deterministic");
+        all.add(&counts);
+    }
+    print!("{}", all.report());
+    let Counts { locks_held, resumed_beside_paused, late_keys, shared_promises, promises_run_out, .. } = all;
+    assert!(![locks_held, resumed_beside_paused, late_keys, shared_promises, promises_run_out].contains(&0));
+}
+
+#[test]
+fn sessions_resume_while_their_old_streams_live_on_paused_members() {
+    with_lock_sessions(1..4);
+}
+
+#[test]
+#[ignore = "long: 100 seeds"]
+fn lock_sessions_hold_in_many_seeds() {
+    with_lock_sessions(4..104);
+}
+
 fn with_recipes(seeds: std::ops::Range<u64>) {
     let mut all = Counts::default();
     for seed in seeds {

@@ -226,7 +226,7 @@ impl Acquisition {
         // member already follows the queue's changes. With authentication on it always runs, because it
         // makes the transaction require read permission for the whole queue.
         let check_empty = api.is_auth_enabled() || !api.wait_queues.is_followed(&self.options.name);
-        let entry = Entry::new(&self.options, session.0, check_empty);
+        let entry = Entry::new(api, &self.options, session.0, check_empty);
         let entered = retry_write(had_unknown_outcome, async || entry.try_enter(api, metadata).await).await?;
 
         if let Some(offer) = offer {

@@ -60,7 +60,7 @@ async fn sweep_repeatedly(context: &Rc<Context>) -> Result<Infallible, Error> {
         context.finish_release(FIRST_SWEEP);
 
         // Scan again when that is needed, but at most once per interval.
-        sleep_aligned(MIN_INTERVAL.max(INTERVAL_PER_KEY * examined)).await;
+        sleep_aligned(&context.api, MIN_INTERVAL.max(INTERVAL_PER_KEY * examined)).await;
         context.sweep_needed.notified().await;
     }
 }

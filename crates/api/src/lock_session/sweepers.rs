@@ -85,7 +85,7 @@ impl Drop for Subscription<'_> {
 /// Runs while there are subscriptions.
 async fn follow_changes(api: Rc<Api>, mut seen: Revision) {
     loop {
-        sleep_aligned(INTERVAL).await;
+        sleep_aligned(&api, INTERVAL).await;
         let sweeps = api.sweepers.contexts.borrow().len();
         if sweeps == 0 {
             return api.sweepers.is_following.set(false);

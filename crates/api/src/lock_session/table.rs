@@ -267,7 +267,7 @@ impl Table {
 async fn fail_if_stale(context: Rc<Context>, ttl: Duration) -> Result<LockEvent, Error> {
     let max_lag = MIN_TOLERATED_LAG.max(ttl * MAX_LAG_TTLS);
     loop {
-        sleep_aligned(ttl).await;
+        sleep_aligned(&context.api, ttl).await;
         if !context.keys_in_use.borrow().is_empty() {
             let caught_up = retry_transient(async || context.api.handle.linearizable().await);
             Box::pin(tokio::time::timeout(max_lag, caught_up)).await.map_err(|_| Error::Timeout)??;

@@ -11,7 +11,7 @@
 //!
 //! A call's `ticket` collects its sender and cost for *load reports*, which show the busiest clients and keys.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
 use conclave_state::{
     error::Error,
@@ -20,6 +20,7 @@ use conclave_state::{
 };
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::raft::v1::Caller;
+use tokio::time::Instant;
 
 use super::all_services;
 use crate::{
@@ -153,7 +154,7 @@ impl Api {
         // Charge the write quotas of the keys' prefixes. A call that keeps a lease or health check alive is exempt.
         let caller = caller.and_then(|caller| {
             if !metadata.is_sign_of_life {
-                self.rates.take(|| self.handle.read_view(), request, Instant::now())?;
+                self.rates.take(|| self.handle.read_view(), request, Instant::now().into_std())?;
             }
             Ok(caller)
         });

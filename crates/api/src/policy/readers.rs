@@ -70,12 +70,14 @@ struct State {
 
 struct Shared {
     state: Mutex<State>,
+    has_threads: bool,
 }
 
 /// The pool. Its threads end when it is dropped.
 pub struct Readers(Arc<Shared>);
 
 impl Readers {
+    /// Starts a pool. With no threads, as in the simulator, each job runs on its caller's task.
     pub fn start(threads: usize) -> io::Result<Self> {
         Self::start_named("reader", threads)
     }
@@ -89,7 +91,7 @@ impl Readers {
             idle: Vec::new(),
             is_closed: false,
         });
-        let pool = Self(Arc::new(Shared { state }));
+        let pool = Self(Arc::new(Shared { state, has_threads: threads > 0 }));
         for number in 0..threads {
             let shared = Arc::clone(&pool.0);
             thread::Builder::new().name(format!("{name}-{number}")).spawn(move || shared.run_jobs())?;
@@ -102,6 +104,12 @@ impl Readers {
     /// # Errors
     /// Fails if the queue is full, and no connection has more jobs in it than the caller's.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+        if !self.0.has_threads {
+            // Other tasks run first, as they would while the job waited for a thread.
+            task::yield_now().await;
+            return Ok(work());
+        }
+
         let (response, response_rx) = oneshot::channel();
         let run = Box::new(move |jobs_ahead: u64| {
             if !response.is_closed() {

@@ -80,7 +80,7 @@ async fn grant_ms(
     }
     // The ID is chosen before proposing, so that all members grant the same one.
     let id = match id {
-        ANY_ID if idempotency.is_empty() => random_positive_id(),
+        ANY_ID if idempotency.is_empty() => random_positive_id(api),
         // A retry must ask for the same ID, so derive it from the idempotency key. The anonymous user is left out,
         // because the retry may reach a member without one.
         ANY_ID => state::lease_id_for(caller.as_ref().filter(|caller| !is_anonymous(caller)), &idempotency).0,
@@ -91,9 +91,9 @@ async fn grant_ms(
     Ok(response_with_header!(api, response, LeaseGrant))
 }
 
-fn random_positive_id() -> i64 {
+fn random_positive_id(api: &Api) -> i64 {
     loop {
-        let id = rand::random::<i64>() & i64::MAX;
+        let id = api.handle.random().cast_signed() & i64::MAX;
         if id != 0 {
             return id;
         }

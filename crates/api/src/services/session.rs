@@ -7,12 +7,7 @@
 //!
 //! While renewals are late (`state::session::SessionLoad`), the member creates no session, and still resumes any.
 
-use std::{
-    cell::Cell,
-    rc::Rc,
-    sync::atomic::Ordering::Relaxed,
-    time::{Duration, Instant},
-};
+use std::{cell::Cell, rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use conclave_state::{
     error::{Code, Error},
@@ -23,6 +18,7 @@ use conclave_state::{
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::v1::{HoldResponse, Open, SessionStream};
 use futures::future::OptionFuture;
+use tokio::time::Instant;
 
 use super::{
     departures::Turn,

@@ -8,7 +8,7 @@ use std::{
     collections::BTreeMap,
     future::pending,
     rc::{Rc, Weak},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use conclave_node::runtime::revocations::{Revocations, Revoked};
@@ -19,7 +19,7 @@ use conclave_state::{
 };
 use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::v1::SessionStream;
-use tokio::{sync::Notify, task::AbortHandle};
+use tokio::{sync::Notify, task::AbortHandle, time::Instant};
 
 use super::session_renewal::renew_if_due;
 use crate::{Api, pipeline::metadata::Metadata};

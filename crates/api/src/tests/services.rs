@@ -206,6 +206,7 @@ pub(super) fn on_a_watched_member<F: Future>(
         let (readers, passwords) = (Arc::new(Readers::start(1).unwrap()), Arc::new(Passwords::start(4, 1).unwrap()));
         let memory = conclave_state::memory::Budget::unlimited();
         let common = Common {
+            started: tokio::time::Instant::now(),
             limits,
             readers,
             memory,

@@ -101,7 +101,7 @@ async fn run_acquisition(api: &Rc<Api>, metadata: &Metadata, mut options: Acquir
         // The write that enters the queue can also report that the queue was empty, which grants the lock at once.
         // That check is needless if this member already watches the queue's keys for other waiters.
         let check_empty = !api.wait_queues.is_followed(&options.name);
-        let entry = Entry::new(&options, lease, check_empty);
+        let entry = Entry::new(api, &options, lease, check_empty);
         let mut entered = match entry.try_enter_until(response.closed(), api, metadata).await {
             Ok(entered) => entered,
             Err(error) => {

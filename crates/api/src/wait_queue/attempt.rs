@@ -100,7 +100,7 @@ impl WaiterKey {
             is(&self.key, CompareTarget::Value, TargetUnion::Value(expected_value)),
         ];
         let txn = pb::TxnRequest { compare, success: ops([Request::RequestPut(put)]), failure: Vec::new() };
-        let idempotency_key = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
+        let idempotency_key = api.new_idempotency_key();
         let reply =
             retry_transient(async || propose(api, metadata, txn.clone(), Some(idempotency_key.clone())).await).await?;
         self.own_write = match reply.header {

@@ -56,7 +56,7 @@ impl Entry {
     ///     read it
     /// delete the keys in `options.releases`
     /// ```
-    pub(crate) fn new(options: &AcquireOptions, lease: i64, check_empty: bool) -> Self {
+    pub(crate) fn new(api: &Api, options: &AcquireOptions, lease: i64, check_empty: bool) -> Self {
         let prefix = queue_prefix(&options.name);
         let key = options.key(lease);
         let put = pb::PutRequest { key: key.clone(), value: options.value.clone(), lease, ..Default::default() };
@@ -64,7 +64,7 @@ impl Entry {
         let txn =
             Enter { prefix: &prefix, put, rewrite_if_exists: is_numbered, check_empty, releases: &options.releases }
                 .request();
-        let idempotency_key = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
+        let idempotency_key = api.new_idempotency_key();
         Self { prefix, key, lease, is_numbered, txn, releases: options.releases.clone(), idempotency_key }
     }
 

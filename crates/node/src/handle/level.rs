@@ -57,7 +57,7 @@ impl Handle {
     /// level 1. All requests of a handle share one deadline, so only the first requests are delayed.
     pub(super) async fn wait_for_first_level(&self) {
         let shared = &self.shared;
-        // The simulator has no timers for tasks.
+        // The simulator polls most requests outside a runtime, where there are no timers.
         if shared.host.simulator.is_some() {
             return;
         }

@@ -348,6 +348,12 @@ impl Handle {
         started_ms < self.shared.calls_overtaken_before_ms.load(Relaxed)
     }
 
+    /// Returns a random number from the member's `Host`, so that a simulated run can be repeated.
+    #[must_use]
+    pub fn random(&self) -> u64 {
+        self.shared.host.random()
+    }
+
     /// Returns a view that includes every write acknowledged before the call. See the module documentation.
     ///
     /// # Errors

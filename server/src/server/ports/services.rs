@@ -150,6 +150,7 @@ impl Services {
         let traces = config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new);
         let probe = Box::new(StatusProbe { shared: Arc::clone(&http) });
         let common = Common {
+            started: tokio::time::Instant::now(),
             limits: api_limits(config),
             readers,
             memory,

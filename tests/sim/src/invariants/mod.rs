@@ -8,6 +8,7 @@
 //!   execution, monotonic reads, no new entries for ended calls, and five minutes of history near the quota.
 //! - Watches: ordered, unique, reliable, atomic, resumable, bookmarkable, filtered, never early, notified of
 //!   compaction, complete, monotonic, and accurate.
+//! - Sessions: promises are kept, and reported ends are true.
 //! - Leases: expiry is never early or late, atomic, final and bound to its term; TTLs stay within the grant.
 //! - Locks: one holder with increasing tokens, fencing, a live key at acquisition, and ordered observation.
 //! - Users: no access without permission or with an old token, and no outsider on the peer port.
@@ -63,6 +64,8 @@ mod l7_committed_ends;
 mod x3_fenced;
 mod x4_alive;
 mod x6_observed;
+mod x7_true_ends;
+mod x9_promises_kept;
 mod x_locks;
 
 mod a1_authorized;
@@ -205,6 +208,8 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("X3 (fenced)", Box::<x3_fenced::Fenced>::default()),
         ("X4 (holders have a live key, and X5: in order)", Box::<x4_alive::Alive>::default()),
         ("X6 (observed in order)", Box::<x6_observed::Observed>::default()),
+        ("X7 (reported ends are true)", Box::<x7_true_ends::TrueEnds>::default()),
+        ("X9 (promises are kept)", Box::<x9_promises_kept::PromisesKept>::default()),
         ("A1 (permissions are enforced)", Box::<a1_authorized::Authorized>::default()),
         ("A2 (old tokens)", Box::<a2_old_tokens::OldTokens>::default()),
         ("A3 (outsiders are refused)", Box::<a3_outsiders::Outsiders>::default()),

@@ -580,6 +580,25 @@ const LOCKS: &[(&str, &str, Mutation)] = &[
             _ => false,
         })
     }),
+    ("X7", "a lock is reported as lost while its key exists", |mut history| {
+        let (position, key, token) = first_grant(&history)?;
+        history.insert(position, Observation::LockEnded { key, token });
+        Some(history)
+    }),
+    ("X7", "a protected session is reported as ended while its lease exists", |mut history| {
+        let position = history.iter().position(|observation| matches!(observation, Observation::Promised { .. }))?;
+        let Observation::Promised { session, .. } = history[position] else { return None };
+        history.insert(position, Observation::SessionEnded { session, is_protected: true });
+        Some(history)
+    }),
+    ("X9", "a session expires before its promise runs out", |mut history| {
+        let session = last(&history, |observation| match observation {
+            Observation::Decided(decided) if matches!(decided.reply, Ok(Reply::Expired(_))) => decided.ended().pop(),
+            _ => None,
+        })?;
+        history.insert(0, Observation::Promised { session, until_ms: u64::MAX });
+        Some(history)
+    }),
     ("X6", "an observer sees an earlier holder", |history| {
         let observer = last(&history, |observation| match observation {
             Observation::Watch(watcher, Watch::Opened { options, .. }) if options.range == holders::queue_range() => {
@@ -599,6 +618,14 @@ const LOCKS: &[(&str, &str, Mutation)] = &[
         and_then(history, [Observation::Watch(observer, Watch::Delivered { revision, events: vec![reported] })])
     }),
 ];
+
+/// Returns the position of the first grant of the lock, with its key and token.
+fn first_grant(history: &History) -> Option<(usize, Bytes, Revision)> {
+    history.iter().enumerate().find_map(|(position, observation)| match observation {
+        Observation::Acquired { key, token, .. } => Some((position, key.clone(), *token)),
+        _ => None,
+    })
+}
 
 fn is_version(decided: &Decided) -> bool {
     let entry = entry::Entry::decode(decided.data.clone()).ok();

@@ -28,7 +28,7 @@ fn main() -> Result<()> {
     let mutants = mutants::all()?;
     let copy = WorkspaceCopy::write("mutants", plant::planted_files(&mutants)?)?;
 
-    let with_copied_raft = format!("--config=paths=['{}']", plant::RAFT_DIR);
+    let with_copied_raft = format!("--config=paths=['{}']", copy.root().join(plant::RAFT_DIR).display());
     let server = ["--quiet", &with_copied_raft, "--workspace", "--bin=conclave"];
     match args {
         Args::Check => {
