@@ -94,6 +94,7 @@ counts! {
     restarts_with_list: "restarts with the current member list", with_theme;
     restarts_without_quorum: "such restarts in a healed cluster without a leader", with_theme;
     seeds_trusted: "members found at an address in the flags", with_theme;
+    seeds_trusted_beside_leader: "such finds by a member that heard a leader but could not reach it", rarely;
     outsiders_refused: "calls of an outsider refused", rare;
     second_restores_rejected: "members that were restored again, and rejected", with_theme;
     quota_compactions: "compactions near the quota", with_theme;

@@ -312,7 +312,9 @@ impl World {
         let was_trusted = guard.trusts(identity.member, url);
         guard.identify_seed(url, &handshake::read_reply(&reply, MemberId(0)).0);
         if !was_trusted && guard.trusts(identity.member, url) {
+            let member = self.machines[index].member.as_ref().expect("it asks");
             self.counts.seeds_trusted += 1;
+            self.counts.seeds_trusted_beside_leader += u64::from(member.raft_status.leader.is_some());
             self.trace(format_args!("m{id} finds m{} at the seed {url}", identity.member));
         }
     }

@@ -1,7 +1,7 @@
 //! Runs a few fixed simulator seeds. `make sim` runs others.
 
 use conclave_sim::{
-    Counts, FIRST_SEED_WITH_SITUATION, FIRST_SEED_WITH_THEME, Options, Theme, World,
+    Case, Counts, FIRST_SEED_WITH_SITUATION, FIRST_SEED_WITH_THEME, Options, Theme, World,
     situation::{Data, Origin},
 };
 
@@ -158,6 +158,15 @@ fn a_majority_with_authentication_finds_itself_through_the_current_member_list()
             all.outsiders_refused,
         ]
     });
+}
+
+/// Such a member admits a leader that it does not know, and is refused there. Random faults would hide that, because
+/// each loss of the leader also makes it ask its seeds.
+#[test]
+#[ignore = "long: dozens of seeds"]
+fn a_member_that_missed_the_start_of_authentication_asks_its_seeds_although_it_hears_a_leader() {
+    let without_faults = |seed| Case { seed, only: Some(Vec::new()), ..Case::default() }.world(false).run(RUN_MS).0;
+    assert!(seeds_with(Theme::Absences).take(300).any(|seed| without_faults(seed).seeds_trusted_beside_leader > 0));
 }
 
 #[test]
