@@ -196,7 +196,7 @@ impl Follower {
         let dir = self.saved_at.parent().expect("the file is in the data directory");
         fs::create_dir_all(dir)?;
 
-        atomic_file::replace(&self.saved_at, &serde_json::to_vec(&self.list)?, atomic_file::PRIVATE)?;
+        atomic_file::replace(&self.saved_at, &serde_json::to_vec(&self.list)?)?;
         // The directory itself may be new.
         fs::File::open(dir.join(".."))?.sync_all()?;
         self.is_saved = true;

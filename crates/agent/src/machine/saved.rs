@@ -103,7 +103,7 @@ impl Saved {
         }
 
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        atomic_file::replace(&path, &bytes, atomic_file::PRIVATE)
+        atomic_file::replace(&path, &bytes)
     }
 }
 
