@@ -14,6 +14,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         builder =
             builder.extern_path(format!(".{package}"), format!("::conclave_proto::{}", package.replace('.', "::")));
     }
+    // Most entries have no note, and should not be larger in memory for it.
+    builder = builder.boxed(".conclave.raft.v1.Header.note");
     builder.bytes(".").btree_map(".").build_server(false).build_client(false).compile_fds(descriptors)?;
     Ok(())
 }

@@ -65,6 +65,7 @@ pub mod runtime;
 pub mod snapshot;
 pub mod stages;
 pub mod startup;
+pub mod timeline_feed;
 
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! The settings of a member.
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use conclave_net::initial_cluster::InitialClusterError;
 use conclave_replica::{
@@ -20,6 +20,7 @@ use super::join::JoinGrant;
 use crate::{
     maintenance::{history::ReclaimThrottle, integrity::IntegrityOptions},
     stages::reclaim::KeepLog,
+    timeline_feed::TimelineFeed,
 };
 
 /// An initial member of the cluster.
@@ -106,6 +107,8 @@ pub struct NodeConfig {
     pub slow_apply_ms: u64,
     /// How long an unused simple token stays valid.
     pub token_ttl_ms: u64,
+    /// Receives what the timeline records. Without it, this member adds no notes to its entries either.
+    pub timeline: Option<Arc<TimelineFeed>>,
 }
 
 impl NodeConfig {
@@ -148,6 +151,7 @@ impl NodeConfig {
             elections: Elections { early: true, pre_vote: true },
             slow_apply_ms: 100,
             token_ttl_ms: 300_000,
+            timeline: None,
         }
     }
 }

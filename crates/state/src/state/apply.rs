@@ -29,6 +29,7 @@ use conclave_wire::{
 use super::{
     Applied, Committed, Decision, Effects, LEVEL, Properties, Reply, Stop, authorize,
     command::{self, EntryTerms},
+    endings::{Collector, TrackedPrefixes},
     guard::check_idempotency_key,
     idempotency::{self, Fingerprint, Remembered, Slot, StoredResult},
     membership,
@@ -69,6 +70,8 @@ pub struct State {
     pub(super) backfill: Backfill,
     /// See [`State::set_watched`].
     watched: bool,
+    /// See [`State::report_endings`].
+    tracked_prefixes: Option<TrackedPrefixes>,
     recipients: Recipients,
     observer: Observer,
 }
@@ -114,6 +117,7 @@ impl State {
             published,
             backfill: Backfill::default(),
             watched: true,
+            tracked_prefixes: None,
             recipients: Recipients::All,
             observer: Box::new(|_| {}),
         }
@@ -123,6 +127,11 @@ impl State {
     /// and later watchers read them from the change log.
     pub fn set_watched(&mut self, watched: bool) {
         self.watched = watched;
+    }
+
+    /// Makes each entry list the keys that it ends in [`Effects::endings`]. It has no effect on the state.
+    pub fn report_endings(&mut self, tracked_prefixes: TrackedPrefixes) {
+        self.tracked_prefixes = Some(tracked_prefixes);
     }
 
     pub fn set_observer(&mut self, observer: Observer) {
@@ -195,6 +204,7 @@ impl State {
     /// On `Err`, the member must stop. The offending entry has not changed the store.
     pub fn apply(&mut self, entries: Vec<Committed>) -> Result<Vec<Applied>, Stop> {
         let mut writer = self.writer();
+        writer.endings = Collector::new(self.tracked_prefixes.clone());
         let mut results = Vec::with_capacity(entries.len());
         for committed in entries {
             if committed.index <= self.last_applied.index {
@@ -252,6 +262,8 @@ impl State {
         let mut applied = Applied {
             index,
             request: None,
+            proposed_unix_ms: 0,
+            note: None,
             reply: Ok(Reply::Done),
             revision: revision_before,
             effects: Effects::default(),
@@ -265,7 +277,10 @@ impl State {
             let terms = EntryTerms { proposed: Term(header.proposer_term), committed: term };
             writer.level = header.required_level;
             writer.reply_budget = self.recipients.budget(header.request_id, writer.earlier_reply_bytes);
+            writer.endings.begin_entry(header.note.as_deref(), is_resumed);
             self.run_command(writer, &mut applied, &command, terms, &header, is_conf_change);
+            applied.proposed_unix_ms = header.wall_clock_ms;
+            applied.note = header.note;
 
             // An exceeded reply limit replaces the response only now, after `run_command` has stored the outcome for
             // retries. The limit is this member's own and must not reach the state.

@@ -62,6 +62,7 @@ mod authorize;
 mod command;
 mod compare;
 mod decode;
+mod endings;
 mod event_buffer;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
@@ -106,6 +107,7 @@ pub use apply::{Observer, State};
 pub use authorize::{Decision, Request, authorize, readable_ranges};
 pub use command::numbered;
 pub use decode::{MAX_TXN_DEPTH, decode_entry};
+pub use endings::{EndedKey, Endings, TrackedPrefixes};
 pub use guard::{
     IDEMPOTENCY_KEY_MAX_BYTES, check_delete_range, check_idempotency_key, check_nesting, check_put, check_range,
     check_range_stream, check_txn,
@@ -140,6 +142,9 @@ pub struct Committed {
 pub struct Applied {
     pub index: LogIndex,
     pub request: Option<entry::RequestId>,
+    /// The proposer's wall clock in milliseconds since 1970, or 0 for an entry without a command.
+    pub proposed_unix_ms: i64,
+    pub note: Option<Box<entry::Note>>,
     pub reply: Result<Reply, Error>,
     /// The revision after the entry, or after the original request if this is a retry.
     pub revision: Revision,
@@ -156,6 +161,8 @@ pub struct Effects {
     /// For metrics only: it omits work that was done before a crash.
     pub written: Written,
     pub leases: Vec<LeaseEffect>,
+    /// Empty unless [`State::report_endings`] was called.
+    pub endings: Endings,
     pub compacted: Option<Revision>,
     /// The member table changed.
     pub members_changed: bool,

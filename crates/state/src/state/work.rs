@@ -313,6 +313,9 @@ impl<'w> Work<'w> {
         let new_bytes = Some(key.len() + value.len());
         self.writer.prefixes.changed(&mut self.writer.batch, key, old_bytes, new_bytes);
 
+        if let Some(before) = &before {
+            self.writer.endings.replaced(before, value, lease);
+        }
         let old_lease = before.as_ref().map_or(LeaseId::NONE, |before| LeaseId(before.lease));
         if old_lease != lease {
             if old_lease != LeaseId::NONE {
@@ -409,6 +412,7 @@ impl<'w> Work<'w> {
     fn remove_from_leases_and_quotas(&mut self, deleted: &[KeyValue]) {
         for kv in deleted {
             self.writer.prefixes.changed(&mut self.writer.batch, &kv.key, Some(kv_bytes(kv)), None);
+            self.writer.endings.deleted(kv);
         }
         for kv in deleted.iter().filter(|kv| kv.lease != 0) {
             lease::detach(&mut self.writer.batch, LeaseId(kv.lease), &kv.key);
@@ -459,6 +463,7 @@ impl<'w> Work<'w> {
         let effects = Effects {
             events,
             leases: self.leases,
+            endings: self.writer.endings.take(),
             compacted: self.compacted,
             members_changed: self.members_changed,
             storage_quota_changed: self.storage_quota_changed,

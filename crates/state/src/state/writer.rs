@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use conclave_storage::engine::{Batch, Engine, Key, MetaKey, View};
 
-use super::{event_buffer::EventBuffer, meta::LastApplied, reply::ReplyBudget};
+use super::{endings::Collector, event_buffer::EventBuffer, meta::LastApplied, reply::ReplyBudget};
 use crate::quotas::Prefixes;
 
 /// Limits the watch events that one call to `State::apply` keeps in memory. Once the limit is reached, the remaining
@@ -64,6 +64,7 @@ pub(super) struct Writer {
     pub(super) earlier_reply_bytes: usize,
     /// The memory held by the watch events of those entries.
     pub(super) event_bytes: usize,
+    pub(super) endings: Collector,
 }
 
 impl Writer {
@@ -81,6 +82,7 @@ impl Writer {
             reply_budget: None,
             earlier_reply_bytes: 0,
             event_bytes: 0,
+            endings: Collector::default(),
         }
     }
 
