@@ -28,7 +28,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_proto::conclave::admin::v1::{InfoRequest, InfoResponse};
+use conclave_proto::conclave::{
+    admin::v1::{InfoRequest, InfoResponse},
+    v1::EndReason,
+};
 use prost::Message;
 use tokio::{
     sync::mpsc,
@@ -114,23 +117,20 @@ impl Client {
         T: Message + 'static,
         R: Message + Default + 'static,
     {
-        self.call_noting_retry(path, repeat, message, until, &mut false).await
+        self.call_noting_retry(path, repeat, message, until, None, &mut false).await
     }
 
     /// Makes a unary call with retries. Sets `retried` if it sends the request again. The caller must then assume
-    /// that an earlier attempt was applied, or still will be.
-    pub(crate) async fn call_noting_retry<T, R>(
+    /// that an earlier attempt was applied, or still will be. `end_reason` says why the request deletes keys.
+    pub(crate) async fn call_noting_retry<T: Message + 'static, R: Message + Default + 'static>(
         &self,
         path: &'static str,
         repeat: Repeat,
         message: T,
         until: Instant,
+        end_reason: Option<&EndReason>,
         retried: &mut bool,
-    ) -> Result<R, Error>
-    where
-        T: Message + 'static,
-        R: Message + Default + 'static,
-    {
+    ) -> Result<R, Error> {
         let encoded = self.encode_in_namespace(message);
         let idempotency_key = repeat.new_idempotency_key();
         let mut pause = FIRST_PAUSE;
@@ -138,7 +138,7 @@ impl Client {
         let upload_time = upload_time(encoded.len(), until);
         loop {
             let link = self.link(until).await?;
-            let request = || self.keyed_request(encoded.clone(), idempotency_key.as_ref());
+            let request = || self.keyed_request(encoded.clone(), idempotency_key.as_ref(), end_reason);
             let last_arrival = LastArrival::now();
             let send = || begin_unary(last_arrival.recording(link.channel.clone()), path, request());
             let may_copy = async {
@@ -262,8 +262,17 @@ impl Client {
         request
     }
 
-    fn keyed_request<T>(&self, message: T, idempotency_key: Option<&BinaryMetadataValue>) -> Request<T> {
+    fn keyed_request<T>(
+        &self,
+        message: T,
+        idempotency_key: Option<&BinaryMetadataValue>,
+        end_reason: Option<&EndReason>,
+    ) -> Request<T> {
         let mut request = self.request(message);
+        if let Some(reason) = end_reason {
+            let reason = BinaryMetadataValue::from_bytes(&reason.encode_to_vec());
+            request.metadata_mut().insert_bin("conclave-end-reason-bin", reason);
+        }
         if let Some(idempotency_key) = idempotency_key {
             request.metadata_mut().insert_bin("conclave-idempotency-key-bin", idempotency_key.clone());
         }

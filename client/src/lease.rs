@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use conclave_proto::etcdserverpb as pb;
+use conclave_proto::{conclave::v1::EndReason, etcdserverpb as pb};
+use tokio::time::Instant;
 
 use crate::{
     Client, Error,
@@ -85,8 +86,22 @@ impl Client {
     /// # Errors
     /// The errors of any call.
     pub async fn revoke_lease(&self, id: i64) -> Result<(), Error> {
+        self.revoke_lease_because(id, None).await
+    }
+
+    /// Like [`Client::revoke_lease`], with a reason for the timeline. For `conclavectl`.
+    ///
+    /// # Errors
+    /// The errors of any call.
+    #[doc(hidden)]
+    pub async fn revoke_lease_because(&self, id: i64, reason: Option<&EndReason>) -> Result<(), Error> {
+        const PATH: &str = "/etcdserverpb.Lease/LeaseRevoke";
         let request = pb::LeaseRevokeRequest { id };
-        match self.call::<_, pb::LeaseRevokeResponse>("/etcdserverpb.Lease/LeaseRevoke", Repeat::Yes, request).await {
+        let until = Instant::now() + self.options().deadline;
+        match self
+            .call_noting_retry::<_, pb::LeaseRevokeResponse>(PATH, Repeat::Yes, request, until, reason, &mut false)
+            .await
+        {
             // `SessionLost` stands for the server's "lease not found".
             Ok(_) | Err(Error::SessionLost) => Ok(()),
             Err(error) => Err(error),

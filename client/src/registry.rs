@@ -231,7 +231,7 @@ impl ManagedInstance {
         let mut retried = false;
         match self
             .client
-            .call_noting_retry::<_, pb::RegistryResponse>(path, Repeat::Yes, request, until, &mut retried)
+            .call_noting_retry::<_, pb::RegistryResponse>(path, Repeat::Yes, request, until, None, &mut retried)
             .await
         {
             // An earlier attempt may have removed it.

@@ -139,7 +139,7 @@ impl MemberKey {
         let mut retried = false;
         let _: PutResponse = session
             .client()
-            .call_noting_retry("/etcdserverpb.KV/Put", Repeat::YesWithKey, put, until, &mut retried)
+            .call_noting_retry("/etcdserverpb.KV/Put", Repeat::YesWithKey, put, until, None, &mut retried)
             .await?;
         member_key.may_reappear = retried;
         Ok(member_key)

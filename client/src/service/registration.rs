@@ -7,6 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use conclave_proto::conclave::v1::EndReason;
 use tokio::{
     sync::{oneshot, watch},
     time::Instant,
@@ -36,8 +37,8 @@ pub struct Registration {
     record: watch::Sender<Record>,
     /// The record that others see.
     published: watch::Receiver<Option<Record>>,
-    /// Dropping it tells the task to deregister.
-    leave: Option<oneshot::Sender<()>>,
+    /// Dropping it tells the task to deregister, and so does sending a reason.
+    leave: Option<oneshot::Sender<EndReason>>,
     deregistered: oneshot::Receiver<()>,
     drain: Duration,
 }
@@ -141,8 +142,16 @@ impl Registration {
 
     /// Deregisters the instance, and waits until it is removed and its [drain](Registration::drain) is over. Keep
     /// serving until this returns.
-    pub async fn leave(mut self) {
-        self.leave = None;
+    pub async fn leave(self) {
+        self.leave_because(None).await;
+    }
+
+    /// Like [`Registration::leave`], with a reason for the timeline. For `conclavectl`.
+    #[doc(hidden)]
+    pub async fn leave_because(mut self, reason: Option<EndReason>) {
+        if let Some((leave, reason)) = self.leave.take().zip(reason) {
+            let _ = leave.send(reason);
+        }
         let _ = (&mut self.deregistered).await;
         if !self.drain.is_zero() {
             tokio::time::sleep(self.drain).await;
@@ -214,12 +223,17 @@ impl RegistrationTask {
         Ok(spare)
     }
 
-    async fn keep_registered(mut self, mut session: Session, mut leaving: oneshot::Receiver<()>) {
+    async fn keep_registered(mut self, mut session: Session, mut leaving: oneshot::Receiver<EndReason>) {
         loop {
             let key = self.main_key(&self.record.borrow());
             tokio::select! {
                 biased;
-                _ = &mut leaving => return session.close().await,
+                reason = &mut leaving => {
+                    if let Ok(reason) = reason {
+                        session.set_end_reason(reason);
+                    }
+                    return session.close().await;
+                }
                 () = session.ended() => {
                     tracing::warn!(service = &*self.service, "instance lost its session; registering again");
                     self.published.send_replace(None);

@@ -443,7 +443,7 @@ impl KeepAliveTask {
         // Other clients get the locks before the confirmation arrives, so report them as lost to the application now.
         locked(&self.shared.locks).end();
         if !self.is_lease() {
-            stream.send(Request::Close(Close {}));
+            stream.send(Request::Close(Close { reason: self.shared.end_reason.get().cloned() }));
             let confirmed = async {
                 while let Ok(response) = stream.next_response().await {
                     if reports_session_end(&response) {
@@ -466,10 +466,11 @@ impl KeepAliveTask {
         locked(&self.shared.locks).end();
         let client = self.client.clone();
         let session = self.session;
+        let reason = self.shared.end_reason.get().cloned();
         // After an outage, the cluster gives the lease its whole TTL again, so a long one is worth more attempts.
         let give_up_at = Instant::now() + self.options.ttl;
         let revocation = tokio::spawn(async move {
-            while let Err(error) = client.revoke_lease(session).await {
+            while let Err(error) = client.revoke_lease_because(session, reason.as_ref()).await {
                 if !error.is_transient() || Instant::now() >= give_up_at {
                     return tracing::debug!(session, %error, "cannot close the session; it will expire");
                 }

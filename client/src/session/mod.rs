@@ -13,12 +13,13 @@ mod turns;
 
 use std::{
     sync::{
-        Arc, Mutex as StdMutex,
+        Arc, Mutex as StdMutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use conclave_proto::conclave::v1::EndReason;
 pub(crate) use heartbeats::HeartbeatGroup;
 pub use protection::{Heartbeat, State};
 pub(crate) use table::{Events, LockTable};
@@ -123,6 +124,8 @@ struct SessionShared {
     is_emulated: AtomicBool,
     /// How often the session has become protected again. It shows an unprotected period to a task that did not run during it.
     recoveries: AtomicU64,
+    /// See [`Session::set_end_reason`].
+    end_reason: OnceLock<EndReason>,
     /// Signalled on each renewal and when the session ends.
     changed: watch::Sender<()>,
 }
@@ -204,6 +207,7 @@ impl Session {
             locks: StdMutex::default(),
             is_emulated: AtomicBool::new(false),
             recoveries: AtomicU64::new(0),
+            end_reason: OnceLock::new(),
             changed: watch::Sender::new(()),
         });
         let (close_on_drop, dropped) = tokio::sync::oneshot::channel();
@@ -228,6 +232,13 @@ impl Session {
     pub async fn close(self) {
         self.inner.closing.notify_one();
         self.ended().await;
+    }
+
+    /// Sets the reason that the timeline gives for the keys that end with this session, if it is closed. The first
+    /// reason counts. For `conclavectl`.
+    #[doc(hidden)]
+    pub fn set_end_reason(&self, reason: EndReason) {
+        self.inner.shared.end_reason.get_or_init(|| reason);
     }
 
     /// Returns the lease ID. Keys attached to it are deleted when the session ends.

@@ -12,4 +12,5 @@ mod schedules;
 mod snapshot_slots;
 mod snapshots;
 mod threads;
+mod timeline_feed;
 mod waiting;

@@ -3,11 +3,14 @@
 //!
 //! # Invariants
 //!
-//! - Filling never waits for the journal, and the queue holds at most [`MAX_BYTES`]. What does not fit becomes a
+//! - Filling never waits for the journal, and the queue holds at most 8 MiB. What does not fit becomes a
 //!   [`Gap`] (`tests::timeline_feed`).
 //! - Entries and gaps are in log order, and account for every revision that this process has applied.
 
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::{
+    sync::{Condvar, Mutex, PoisonError},
+    time::Duration,
+};
 
 use conclave_state::state::{Applied, EndedKey, LeaseEffect, TrackedPrefixes};
 use conclave_storage::{
@@ -75,6 +78,8 @@ pub struct Gap {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GapCause {
+    /// The process started with this state. It is the first item, and the journal may know those entries already.
+    Start,
     /// The queue was full.
     Overflow,
     /// A snapshot replaced the state.
@@ -109,6 +114,12 @@ impl TimelineFeed {
     pub fn wait(&self) -> bool {
         let is_idle = |queue: &mut Queue| queue.is_empty() && !queue.is_closed;
         !self.has_items.wait_while(lock(&self.queue), is_idle).unwrap_or_else(PoisonError::into_inner).is_empty()
+    }
+
+    /// Lets items gather for `time`, or until the queue is half full or closed.
+    pub fn gather(&self, time: Duration) {
+        let has_room = |queue: &mut Queue| !queue.is_half_full() && !queue.is_closed;
+        drop(self.has_items.wait_timeout_while(lock(&self.queue), time, has_room));
     }
 
     /// Empties the queue.
@@ -169,12 +180,12 @@ impl TimelineFeed {
         });
     }
 
-    /// Wakes the journal only for the first item, so that it costs one system call each time that the queue is drained.
+    /// Wakes the journal only for the first item and at half the limit, because that costs a system call.
     fn fill(&self, add: impl FnOnce(&mut Queue)) {
         let mut queue = lock(&self.queue);
-        let was_empty = queue.is_empty();
+        let before = (queue.is_empty(), queue.is_half_full());
         add(&mut queue);
-        if was_empty && !queue.is_empty() {
+        if before != (queue.is_empty(), queue.is_half_full()) {
             self.has_items.notify_all();
         }
     }
@@ -183,6 +194,10 @@ impl TimelineFeed {
 impl Queue {
     fn is_empty(&self) -> bool {
         self.items.is_empty() && self.overflow.is_none()
+    }
+
+    fn is_half_full(&self) -> bool {
+        self.bytes >= MAX_BYTES / 2
     }
 
     fn try_add(&mut self, item: Item) -> bool {

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use conclave_node::{ProposalResult, handle::Handle};
 use conclave_state::{error::Error, mvcc::ReadView};
-use conclave_wire::conclave::raft::v1::command::Kind;
+use conclave_wire::conclave::raft::v1::{Note, command::Kind};
 
 use crate::{Change, Instance, NODES_LEVEL, Registry, system_caller};
 
@@ -26,8 +26,13 @@ const CHANGE_OVERHEAD_BYTES: usize = 2 << 10;
 ///
 /// # Errors
 /// Returns the command's error. Below feature level 4, that includes the lack of space.
-pub async fn propose_essential(handle: &Handle, view: &ReadView, command: Kind) -> Result<ProposalResult, Error> {
-    let refusal = match handle.propose_for(system_caller(view), command.clone(), Bytes::new()).await {
+pub async fn propose_essential(
+    handle: &Handle,
+    view: &ReadView,
+    note: Option<Box<Note>>,
+    command: Kind,
+) -> Result<ProposalResult, Error> {
+    let refusal = match handle.propose_noted(system_caller(view), note.clone(), command.clone(), Bytes::new()).await {
         Err(refusal @ (Error::NoSpace | Error::PrefixFull)) => refusal,
         outcome => return outcome,
     };
@@ -37,7 +42,7 @@ pub async fn propose_essential(handle: &Handle, view: &ReadView, command: Kind) 
         Kind::LeaseGrant(grant) => Kind::EssentialLeaseGrant(grant),
         _ => return Err(refusal),
     };
-    match handle.propose_for(system_caller(view), exempt, Bytes::new()).await {
+    match handle.propose_noted(system_caller(view), note, exempt, Bytes::new()).await {
         Err(Error::UpgradeNotFinalized) => Err(refusal),
         outcome => outcome,
     }

@@ -17,6 +17,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use conclave_state::state::is_endpoint_record;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_decode_str, utf8_percent_encode};
 
 use crate::record;
@@ -55,7 +56,7 @@ pub fn service_of(key: &[u8], value: &[u8]) -> Option<Box<str>> {
         return Some(instance.service).filter(|service| **service != *NODES);
     }
 
-    if !record::is_candidate(value) {
+    if !is_endpoint_record(value) {
         return None;
     }
     let instance = InstanceKey::from_endpoint(key)?;

@@ -26,6 +26,7 @@ mod alias;
 mod catalog;
 mod change;
 pub mod consul_records;
+mod departure;
 mod error;
 mod essential;
 mod follower;

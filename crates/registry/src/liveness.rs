@@ -66,7 +66,7 @@ impl Registry {
         authorize(&handle.read_view())?;
 
         let change = Change::Heartbeat { check: CHECK_ID.into(), status: Health::Passing, output: ALIVE_OUTPUT.into() };
-        self.write(handle, &Write { key: InstanceKey::of_node(node), change }, &authorize).await.map(drop)
+        self.write(handle, &Write { key: InstanceKey::of_node(node), change }, None, &authorize).await.map(drop)
     }
 
     /// Lists no node while a full store could hide a recovery. Does not load the catalog.
@@ -84,7 +84,7 @@ impl Registry {
         let still_fails =
             |view: &ReadView| require_node(view, &failed.name, |node| FailedNode::of(node).as_ref() == Some(failed));
         for instance in self.catalog.in_removal_order(&failed.name) {
-            self.write(handle, &Write { key: instance.key(), change: Change::Deregister }, &still_fails).await?;
+            self.write(handle, &Write { key: instance.key(), change: Change::Deregister }, None, &still_fails).await?;
         }
         Ok(())
     }

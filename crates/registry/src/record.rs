@@ -3,13 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use conclave_state::state::is_endpoint_record;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::{Check, CheckKind, Host, Instance, InstanceKey};
-
-/// The client libraries ignore longer records too.
-const MAX_BYTES: usize = 64 << 10;
 
 #[derive(PartialEq, Serialize)]
 struct Metadata {
@@ -53,16 +51,9 @@ pub fn checked_record(definition: &[u8]) -> Option<Bytes> {
     definition.get("record").map(|record| record.to_string().into())
 }
 
-/// A cheap test that rejects most values that are not records.
-pub(crate) fn is_candidate(value: &[u8]) -> bool {
-    value.len() <= MAX_BYTES
-        && value.trim_ascii_start().starts_with(b"{")
-        && str::from_utf8(value).is_ok_and(|text| text.contains("\"Addr\""))
-}
-
 /// Returns the instance that `value` describes, or `None` if it is not an endpoint record.
 pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
-    if !is_candidate(value) {
+    if !is_endpoint_record(value) {
         return None;
     }
     let mut fields: Map<String, Value> = serde_json::from_slice(value).ok()?;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use conclave_state::{
     mvcc::{self, KeyRange, Query, ReadView, VersionRef},
-    state::prefix_end,
+    state::{is_endpoint_record, prefix_end},
 };
 use conclave_wire::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
@@ -191,7 +191,7 @@ impl Sources {
         if let Some(instance) = InstanceKey::from_internal(key) {
             return vec![instance];
         }
-        if !record::is_candidate(value) {
+        if !is_endpoint_record(value) {
             return Vec::new();
         }
         let exposed = self.exposed.iter();

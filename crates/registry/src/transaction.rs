@@ -23,7 +23,7 @@ use conclave_state::{
 };
 use conclave_storage::types::{LeaseId, Revision};
 use conclave_wire::{
-    conclave::raft::v1::{LeaseGrant, LeaseRevoke, command::Kind},
+    conclave::raft::v1::{LeaseGrant, LeaseRevoke, Note, command::Kind},
     etcdserverpb::{
         self as pb,
         compare::{CompareTarget, TargetUnion},
@@ -50,6 +50,8 @@ pub(crate) struct Transaction<'a> {
     max_leases: u64,
     request: pb::TxnRequest,
     is_essential: bool,
+    /// Says why the instance leaves its service, if it does.
+    note: Option<Box<Note>>,
     /// When the write's first attempt began. [`Self::propose`] refuses a write that its client may have given up on.
     started: Instant,
     /// Leases that gain their key if the transaction commits.
@@ -69,7 +71,22 @@ impl<'a> Transaction<'a> {
         started: Instant,
     ) -> Self {
         let request = pb::TxnRequest::default();
-        Self { handle, view, key, max_leases, request, is_essential, started, granted: Vec::new(), freed: Vec::new() }
+        Self {
+            handle,
+            view,
+            key,
+            max_leases,
+            request,
+            is_essential,
+            note: None,
+            started,
+            granted: Vec::new(),
+            freed: Vec::new(),
+        }
+    }
+
+    pub(crate) fn with_note(self, note: Option<Box<Note>>) -> Self {
+        Self { note, ..self }
     }
 
     /// Replaces `current` with `next`, which is the result of `change`. `None` means that the instance is not
@@ -232,21 +249,21 @@ impl<'a> Transaction<'a> {
     async fn grant(&mut self, wanted: Option<LeaseId>, ttl_ms: i64) -> Result<LeaseId, Error> {
         // ID 1 would be paired with 0, which means no lease.
         let id = wanted.unwrap_or_else(|| LeaseId(rand::random_range(2..=i64::MAX)));
-        self.propose(Kind::LeaseGrant(LeaseGrant { id: id.0, ttl_ms })).await?;
+        self.propose(None, Kind::LeaseGrant(LeaseGrant { id: id.0, ttl_ms })).await?;
         self.granted.push(id);
         Ok(id)
     }
 
-    async fn propose(&self, command: Kind) -> Result<ProposalResult, Error> {
+    async fn propose(&self, note: Option<Box<Note>>, command: Kind) -> Result<ProposalResult, Error> {
         // The client may have given up on a write that has waited for long. For example, it deregisters through this
         // member, times out, and registers again through another. Proposing now would remove the new registration.
         if self.handle.may_be_overtaken(self.started.elapsed()) {
             return Err(Error::NoLeader);
         }
         if self.is_essential {
-            return propose_essential(self.handle, self.view, command).await;
+            return propose_essential(self.handle, self.view, note, command).await;
         }
-        self.handle.propose_for(system_caller(self.view), command, Bytes::new()).await
+        self.handle.propose_noted(system_caller(self.view), note, command, Bytes::new()).await
     }
 
     /// Proposes the transaction unless it writes nothing, and revokes the leases that its outcome leaves unused.
@@ -256,7 +273,8 @@ impl<'a> Transaction<'a> {
         }
 
         let txn = Kind::Txn(std::mem::take(&mut self.request));
-        let outcome = match self.propose(txn).await {
+        let note = self.note.take();
+        let outcome = match self.propose(note, txn).await {
             Ok(result) if matches!(&result.reply, Reply::Txn(response) if response.succeeded) => Ok(result.revision),
             Ok(_) => Err(RegistryError::Conflict),
             // The outcome is unknown, so revoke nothing. The keys need the `granted` leases if the transaction still

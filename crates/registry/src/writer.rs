@@ -11,10 +11,13 @@ use std::time::Instant;
 use conclave_node::handle::Handle;
 use conclave_state::{auth, error::Error, mvcc::ReadView};
 use conclave_storage::types::Revision;
-use conclave_wire::conclave::raft::v1::Caller;
+use conclave_wire::conclave::{
+    admin::v1::ClientIdentity,
+    raft::v1::{Caller, Note},
+};
 
 use crate::{
-    Change, Check, Instance, Registry, RegistryError, Write, absence, catalog::Totals, probe::Guard, store,
+    Change, Check, Instance, Registry, RegistryError, Write, absence, catalog::Totals, departure, probe::Guard, store,
     transaction::Transaction,
 };
 
@@ -64,6 +67,7 @@ pub(crate) async fn retry_conflicts<T>(
 
 impl Registry {
     /// Applies a write, and returns a revision that includes it. `authorize` runs on the state that the write is based on.
+    /// `client` is `None` for the leader's own decisions.
     ///
     /// # Errors
     /// Fails if the change does not fit the instance, exceeds a limit, or cannot be committed.
@@ -71,13 +75,14 @@ impl Registry {
         &self,
         handle: &Handle,
         write: &Write,
+        client: Option<&ClientIdentity>,
         authorize: &dyn Fn(&ReadView) -> Result<(), Error>,
     ) -> Result<Revision, RegistryError> {
         // A commit waits for apply, and the instance's lease could expire while apply is slow. So a heartbeat also
         // renews the lease directly. If the check's status is unchanged, that renewal completes the write.
         tokio::select! {
             biased;
-            outcome = self.commit(handle, write, authorize) => outcome,
+            outcome = self.commit(handle, write, client, authorize) => outcome,
             Some(revision) = self.renew_while_waiting(handle, write, authorize) => Ok(revision),
         }
     }
@@ -86,10 +91,11 @@ impl Registry {
         &self,
         handle: &Handle,
         write: &Write,
+        client: Option<&ClientIdentity>,
         authorize: &dyn Fn(&ReadView) -> Result<(), Error>,
     ) -> Result<Revision, RegistryError> {
         let started = Instant::now();
-        retry_conflicts(handle, authorize, async |view| self.attempt(handle, view, write, started).await).await
+        retry_conflicts(handle, authorize, async |view| self.attempt(handle, view, write, client, started).await).await
     }
 
     /// Computes the effect of `write` without storing it. A request of several writes first calls this for each.
@@ -126,6 +132,7 @@ impl Registry {
         handle: &Handle,
         view: &ReadView,
         write: &Write,
+        client: Option<&ClientIdentity>,
         started: Instant,
     ) -> Result<Revision, RegistryError> {
         let Write { key, change } = write;
@@ -145,7 +152,12 @@ impl Registry {
         let next = next.as_ref();
 
         let is_essential = next.is_some_and(|next| self.is_essential(change, current, next));
-        let new_transaction = || Transaction::new(handle, view, key, self.options.max_leases, is_essential, started);
+        let note = departure::reason(change, next, client.is_some()).and_then(|ending| {
+            handle.note(|| Note { client: client.cloned(), ending: Some(ending), ..Note::default() })
+        });
+        let max_leases = self.options.max_leases;
+        let new_transaction =
+            || Transaction::new(handle, view, key, max_leases, is_essential, started).with_note(note.clone());
         let outcome = new_transaction().store(change, current, next).await;
         // Removing an instance only deletes keys, so it needs neither the fallback nor the allowance below.
         let Some(next) = next else { return outcome };

@@ -238,11 +238,17 @@ impl Tree {
         exit_status(watchdog, &self.report)
     }
 
+    /// Returns the exit status of a program that has left processes behind.
+    pub fn outlived_status(&self) -> Option<ExitStatus> {
+        let Report::Outlived(status, _) = self.report()? else { return None };
+        Some(ExitStatus::from_raw(status))
+    }
+
     /// Like [`Self::wait`], but does not wait for the processes that the program leaves behind.
     pub async fn wait_for_program(&mut self) -> io::Result<ExitStatus> {
         loop {
-            if let Some(Report::Outlived(status, _)) = self.report() {
-                return Ok(ExitStatus::from_raw(status));
+            if let Some(status) = self.outlived_status() {
+                return Ok(status);
             }
             if let Ok(exit) = tokio::time::timeout(POLL_INTERVAL, self.wait()).await {
                 return exit;

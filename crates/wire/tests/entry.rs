@@ -26,6 +26,7 @@ fn entry(kind: Kind) -> Entry {
         caller: Some(Caller { user: "alice".into(), auth_revision: 4 }),
         proposer_term: 7,
         wall_clock_ms: 1_790_000_000_123,
+        note: None,
     };
     Entry { header: Some(header), command: Some(Command { kind: Some(kind) }) }
 }

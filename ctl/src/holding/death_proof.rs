@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 use tokio::time::{sleep, timeout};
 
-use super::{run_marker, session::Holder};
+use super::{end_reason, run_marker, session::Holder};
 use crate::print::notice;
 
 /// A file system that other machines share may not share its locks, so only this kind counts.
@@ -135,16 +135,19 @@ impl DeathProof {
             return Ok(());
         }
 
+        // Without a reason, a revocation from the holder's own address would read as a release.
+        let reason = end_reason::killed("its container died");
+
         // The nested command may have other credentials. If this fails, its record expires.
         if let Some((key, session)) = record.instance
             && client.get(key).await.is_ok_and(|kv| kv.is_some_and(|kv| kv.lease == session))
         {
-            let _ = client.revoke_lease(session).await;
+            let _ = client.revoke_lease_because(session, Some(&reason)).await;
         }
 
         // The marker goes first, because the next holder creates its own as soon as the session has ended.
         client.revoke_lease(self.marker).await?;
-        client.revoke_lease(record.session).await?;
+        client.revoke_lease_because(record.session, Some(&reason)).await?;
         notice("Released the lock of the previous command, whose container has died");
         Ok(())
     }

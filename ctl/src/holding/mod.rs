@@ -11,9 +11,11 @@
 //! | Dies with its container | The kernel kills the program. With a `death_proof`, the next command need not wait for the session |
 //!
 //! `program_check` probes the program's health. `readiness` and `systemd_watchdog` report to a service manager, and
-//! `nested` lets `lock` cooperate with a `service register` that it runs.
+//! `nested` lets `lock` cooperate with a `service register` that it runs. `end_reason` tells the timeline
+//! why a program ended.
 
 pub(crate) mod death_proof;
+pub(crate) mod end_reason;
 pub(crate) mod nested;
 pub(crate) mod program;
 pub(crate) mod program_check;

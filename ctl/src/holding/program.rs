@@ -31,6 +31,7 @@ use rustix::{
 use tokio::time::{Instant, sleep};
 
 use super::{
+    end_reason,
     run_marker::RunMarker,
     session::{Holder, Holding, OpenSession},
 };
@@ -39,6 +40,8 @@ use crate::{
     failure::{Failure, code},
     print::{quote, warn},
 };
+
+const UNPROTECTED: &str = "the lock could not be kept";
 
 /// Fails if the program is missing or not executable, so that a worker finds out before it uses up a job or a run.
 pub(crate) fn check_executable(argv: &[OsString]) -> Result<(), Failure> {
@@ -170,6 +173,7 @@ async fn run(
     let mut at_risk = pin!(session.at_risk(holding, Escalation::Term));
     let mut check_failed = pin!(check_failed);
     let mut is_unhealthy = false;
+    let mut is_asked_to_stop = false;
     let ended = loop {
         let kill_at = deadline();
         running.tree.postpone_deadline(kill_at);
@@ -178,7 +182,10 @@ async fn run(
         tokio::select! {
             biased;
             event = running.step(&mut holder.stop) => match event {
-                Some(Event::StopSignal(signal)) => running.forward(signal),
+                Some(Event::StopSignal(signal)) => {
+                    is_asked_to_stop = true;
+                    running.forward(signal);
+                }
                 Some(Event::Ended(ended)) => break ended,
                 None => {}
             },
@@ -186,6 +193,7 @@ async fn run(
             // The loop continues, so the lock is kept until the last process has ended.
             reason = &mut check_failed, if is_checked => {
                 warn(format_args!("the health check failed: {reason}; stopping the program"));
+                session.explain_end(holding, end_reason::failed_check(reason));
                 is_unhealthy = true;
                 running.stop_unhealthy();
             }
@@ -196,13 +204,18 @@ async fn run(
 
     // The watchdog killed the tree because its deadline was not postponed in time, as when this process is paused.
     if running.tree.has_timed_out() {
+        session.explain_end(holding, end_reason::killed(UNPROTECTED));
         return Err(unprotected(argv, "killed"));
     }
     if is_unhealthy {
         let name = quote(argv[0].as_encoded_bytes());
         return Err(Failure::new(code::UNPROTECTED, format!("{name} was stopped, because its health check failed")));
     }
-    ended.map_err(|error| cannot_run(argv, &error))
+    let status = ended.map_err(|error| cannot_run(argv, &error))?;
+    if !is_asked_to_stop && let Some(reason) = end_reason::of_exit(status) {
+        session.explain_end(holding, reason);
+    }
+    Ok(status)
 }
 
 /// Asks the tree to stop, and kills it before another holder can start. Returns the error to report.
@@ -212,6 +225,7 @@ async fn stop_before_expiry(
     holding: &Holding<'_>,
     argv: &[OsString],
 ) -> Failure {
+    session.explain_end(holding, end_reason::killed(UNPROTECTED));
     tree.postpone_deadline(session.at_risk_from(holding, Escalation::Kill));
 
     let is_late = is_too_late_for_sigterm(session.ttl, session.protected_for());
@@ -238,7 +252,7 @@ pub(crate) fn cannot_run(argv: &[OsString], error: &io::Error) -> Failure {
 
 fn unprotected(argv: &[OsString], outcome: &str) -> Failure {
     let name = quote(argv[0].as_encoded_bytes());
-    let text = format!("session expired: {name} was {outcome}, because the lock could not be kept");
+    let text = format!("session expired: {name} was {outcome}, because {UNPROTECTED}");
     Failure::new(code::UNPROTECTED, text).retryable(true).hint(
         "Its key was deleted, its lease was revoked, or the cluster was unreachable for too long. Check `conclavectl status`; \
          a larger --ttl tolerates longer outages.",

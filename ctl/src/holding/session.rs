@@ -7,11 +7,12 @@ use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
 use conclave_client::{Backoff, Error, Guard, KeyValue, SessionOptions, State, placement::Shard, queue::Claim};
+use conclave_storage::types::LeaseId;
 use conclave_supervisor::{
     Stop,
     times::{Escalation, MAX_TTL, SessionTimes},
 };
-use conclave_wire::{etcdserverpb as pb, mvccpb};
+use conclave_wire::{conclave::v1::EndReason, etcdserverpb as pb, mvccpb};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{readiness::Readiness, startup};
@@ -38,6 +39,8 @@ pub(crate) struct Holder {
     pub(crate) stop: Stop,
     pub(crate) readiness: Readiness,
     pub(crate) config: Config,
+    /// A lock that ends with the session. Dropping it earlier would release it without the session's reason.
+    pub(crate) kept: Option<Guard>,
 }
 
 /// One session, from its start until it is lost or closed.
@@ -110,6 +113,13 @@ impl OpenSession {
             left = left.min(signal.due_in(*visibility, claim_left));
         }
         now + left
+    }
+
+    /// Tells the timeline why a lock's program has ended. The session of any other holding outlasts its program.
+    pub(super) fn explain_end(&self, holding: &Holding<'_>, reason: EndReason) {
+        if matches!(holding, Holding::Lock(_)) {
+            self.session.set_end_reason(reason);
+        }
     }
 
     pub(crate) fn protected_for(&self) -> Duration {
@@ -200,12 +210,9 @@ fn describe_grant(guard: &Guard, value: Bytes, lease: i64) -> pb::RangeResponse 
     pb::RangeResponse { header: Some(header), kvs: vec![kv], count: 1, ..Default::default() }
 }
 
-/// Whether a key under `NAME/` is not a lock key. One segment of a lock key names its lease: in hexadecimal, or in
-/// decimal as Node's `etcd3` does. That includes the keys of a nested lock, such as `NAME/a/LEASE_ID`.
+/// Whether a key under `NAME/` is not a lock key.
 pub(crate) fn is_foreign(name: &[u8], key: &[u8], lease: i64) -> bool {
-    let rest = String::from_utf8_lossy(key.strip_prefix(name).unwrap_or(key));
-    let names_lease = |segment: &str, radix| i128::from_str_radix(segment, radix).is_ok_and(|id| id as i64 == lease);
-    lease == 0 || !rest.split('/').any(|segment| names_lease(segment, 16) || names_lease(segment, 10))
+    !conclave_state::session::is_lock_key(name, key, LeaseId(lease))
 }
 
 /// Locks share etcd's layout, in which every key under `NAME/` is part of the queue.
@@ -241,7 +248,7 @@ impl Holder {
         let current =
             Box::pin(OpenSession::begin_first(&invocation.config, ttl.min(MAX_TTL), &mut stop, deadline)).await?;
         library_log::show()?;
-        Ok(Self { current, stop, readiness: Readiness::default(), config: invocation.config.clone() })
+        Ok(Self { current, stop, readiness: Readiness::default(), config: invocation.config.clone(), kept: None })
     }
 
     pub(crate) fn session(&self) -> &conclave_client::Session {
@@ -342,5 +349,6 @@ impl Holder {
         if session.state() == State::Alive {
             let _ = timeout(CLOSE_TIMEOUT, session.close()).await;
         }
+        drop(self.kept);
     }
 }

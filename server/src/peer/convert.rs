@@ -120,10 +120,10 @@ fn extension_to_proto(extension: Extension) -> pb::message::Aside {
 }
 
 fn lease_query_to_proto(query: LeaseQuery) -> pb::LeaseAsk {
-    let (stream, remaining_ms) = match query.op {
-        LeaseOp::Nothing | LeaseOp::RenewZooKeeper => (0, 0),
-        LeaseOp::Renew { stream } => (stream, 0),
-        LeaseOp::Shorten { stream, remaining_ms } => (stream, remaining_ms),
+    let (stream, remaining_ms, silent) = match query.op {
+        LeaseOp::Nothing | LeaseOp::RenewZooKeeper => (0, 0, None),
+        LeaseOp::Renew { stream } => (stream, 0, None),
+        LeaseOp::Shorten { stream, remaining_ms, silent } => (stream, remaining_ms, silent),
     };
     pb::LeaseAsk {
         ticket: query.token.0,
@@ -133,6 +133,7 @@ fn lease_query_to_proto(query: LeaseQuery) -> pb::LeaseAsk {
         left_ms: remaining_ms,
         zookeeper: query.op == LeaseOp::RenewZooKeeper,
         waited_ms: query.waited_ms,
+        silent,
     }
 }
 
@@ -205,13 +206,13 @@ fn snapshot_meta_from_proto(meta: pb::ArchiveMeta) -> SnapshotMeta {
 }
 
 fn lease_query_from_proto(query: pb::LeaseAsk) -> LeaseQuery {
-    let pb::LeaseAsk { ticket, lease, renew, stream, left_ms: remaining_ms, zookeeper, waited_ms } = query;
+    let pb::LeaseAsk { ticket, lease, renew, stream, left_ms: remaining_ms, zookeeper, waited_ms, silent } = query;
     // `stream` numbers a session's client stream, from 1. Without `renew`, it means that this stream broke.
     let op = match (renew, stream) {
         _ if zookeeper => LeaseOp::RenewZooKeeper,
         (true, stream) => LeaseOp::Renew { stream },
         (false, 0) => LeaseOp::Nothing,
-        (false, stream) => LeaseOp::Shorten { stream, remaining_ms },
+        (false, stream) => LeaseOp::Shorten { stream, remaining_ms, silent },
     };
     LeaseQuery { token: RequestToken(ticket), id: LeaseId(lease), op, waited_ms }
 }

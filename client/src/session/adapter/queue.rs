@@ -91,7 +91,7 @@ async fn join_queue(context: &Context, request: &AcquireLock, key: &Bytes) -> Re
 /// Sends an idempotent transaction. Sets `retried` if an attempt was abandoned.
 async fn commit(context: &Context, txn: TxnRequest, retried: &mut bool) -> Result<TxnResponse, Error> {
     let until = Instant::now() + context.client.options().deadline;
-    context.client.call_noting_retry("/etcdserverpb.KV/Txn", Repeat::Yes, txn, until, retried).await
+    context.client.call_noting_retry("/etcdserverpb.KV/Txn", Repeat::Yes, txn, until, None, retried).await
 }
 
 /// Reports `Waiting` while older keys block this one, then reports `Held` and stays pending. Returns only if the lock

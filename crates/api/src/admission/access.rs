@@ -13,7 +13,7 @@ use conclave_state::{
     error::{Code, Error},
     memory::{Backlog, Budget, Exhausted},
 };
-use conclave_wire::conclave::v1 as pb;
+use conclave_wire::conclave::{admin::v1::ClientIdentity, v1 as pb};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
@@ -21,12 +21,22 @@ use super::{
     principal::Principal,
     request::{OperationKind, Outcome},
 };
-use crate::{Call, Method, RequestCharge, Status, pipeline::codec, policy::budget::MemoryWait};
+use crate::{
+    Call, Method, RequestCharge, Status,
+    pipeline::{codec, note},
+    policy::budget::MemoryWait,
+};
 
 impl Admitted {
     #[must_use]
     pub fn handle(&self) -> &Handle {
         &self.api.handle
+    }
+
+    /// Describes the request's sender for the timeline. A front end's own writes are made as root, and do not tell.
+    #[must_use]
+    pub fn client(&self, principal: &Principal) -> ClientIdentity {
+        note::sender(self.ticket.sender().origin, principal.caller())
     }
 
     #[must_use]

@@ -148,13 +148,12 @@ impl Page {
     /// Adds the locks that `lease` holds or waits for. Those beyond [`MAX_LOCKS_PER_LEASE`] or [`MAX_PAGE_BYTES`] are
     /// skipped, because the next page cannot resume within a lease. The lease is then reported as cut.
     fn add_locks_of(&mut self, scope: &Scope, lease: LeaseId, keys: &mut PageKeys<'_>) {
-        let lease_suffix = format!("/{:x}", lease.0);
         let mut new_prefixes = BTreeSet::<Bytes>::new();
         let mut has_skipped_locks = false;
         let mut is_readable = true;
         let has_more_keys = keys.visit(lease, |key| {
             is_readable &= scope.readable.reach(key).is_some();
-            let Some(prefix) = lock_prefix(key, lease_suffix.as_bytes()) else { return };
+            let Some(prefix) = session::lock_prefix(key, lease) else { return };
             // A lease can have several keys in one queue.
             if self.locks.contains_key(prefix) || new_prefixes.contains(prefix) || !may_read_queue(scope, prefix) {
                 return;
@@ -177,22 +176,6 @@ impl Page {
             self.locks.insert(prefix, lock);
         }
     }
-}
-
-/// Returns `NAME/` if the key is `NAME/LEASE`, as etcd's clients write it, or `NAME/LEASE/POSITION[/shared]`, as
-/// Conclave's sessions do. `lease_suffix` is `/LEASE`, with the ID in hexadecimal.
-fn lock_prefix<'a>(key: &'a [u8], lease_suffix: &[u8]) -> Option<&'a [u8]> {
-    if let Some(prefix) = session::queue_prefix(key) {
-        // The prefix and the lease suffix share a slash.
-        let after_name = &key[prefix.len() - 1..];
-        if after_name.strip_prefix(lease_suffix).is_some_and(|position| position.starts_with(b"/")) {
-            return Some(prefix);
-        }
-    }
-
-    let name = key.strip_suffix(lease_suffix)?;
-    let name_with_slash = &key[..=name.len()];
-    Some(name_with_slash)
 }
 
 /// Reads the keys below `prefix`, and lists the oldest `max_entries`, or fewer if their names fill [`PAGE_BYTES`]. If

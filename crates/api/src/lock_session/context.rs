@@ -26,7 +26,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use crate::{
     Api,
     inspect::lock_clients,
-    pipeline::metadata::Metadata,
+    pipeline::{metadata::Metadata, note},
     services::session::HeldSession,
     wait_queue::{
         errors::{RETRY_DELAY, has_unknown_outcome},
@@ -87,7 +87,8 @@ impl Context {
         let is_resumed = session.stream > 1;
         Self {
             api: Rc::clone(api),
-            metadata: session.metadata().clone(),
+            // The stream deletes only its own client's keys.
+            metadata: Metadata { ending: Some(note::ending_for(None)), ..session.metadata().clone() },
             session: session.id,
             stream: session.stream,
             key_prefix: Bytes::copy_from_slice(&start.key_prefix),
@@ -158,7 +159,9 @@ impl Context {
             Err(Error::PermissionDenied) => {
                 let delete = DeleteRangeRequest { key: release.key.clone(), ..Default::default() };
                 let caller = self.api.permit(&self.metadata, &Request::DeleteRange(&delete)).await?;
-                self.api.handle.propose_for(caller, command::Kind::DeleteRange(delete), Bytes::new()).await?;
+                self.api
+                    .propose_write(&self.metadata, caller, command::Kind::DeleteRange(delete), Bytes::new())
+                    .await?;
                 Ok(true)
             }
             reply => Ok(reply?.succeeded),

@@ -118,7 +118,7 @@ async fn begin(
     let first_message = messages.next().await?.ok_or(OUT_OF_ORDER)?;
     let Request::Start(start) = decode(first_message)? else { return Err(OUT_OF_ORDER) };
     let open = start.open.filter(|open| (1..=u64::from(u32::MAX)).contains(&open.stream)).ok_or(BAD_STREAM_NUMBER)?;
-    let mut session = Box::new(HeldSession::open(api, *metadata, open).await?);
+    let mut session = Box::new(HeldSession::open(api, *metadata, open, start.process.as_ref()).await?);
     if session.has_ended() {
         out.send(codec::encode(&with_status(session.status(NO_HEARTBEAT)))).await;
         return Ok(None);
@@ -206,7 +206,7 @@ async fn handle(
         }
         Request::Acquire(acquire) => locks.table(api, session)?.acquire(acquire)?.map(with_event),
         Request::Release(release) => locks.table(api, session)?.release(release)?.map(with_event),
-        Request::Close(_) => Some(with_status(Box::pin(session.close()).await?)),
+        Request::Close(close) => Some(with_status(Box::pin(session.close(close.reason)).await?)),
         Request::Start(_) => return Err(OUT_OF_ORDER),
     })
 }

@@ -13,10 +13,11 @@ use conclave_state::{
     state,
     watch::WatcherCount,
 };
-use conclave_wire::conclave::raft::v1::Caller;
+use conclave_wire::conclave::{admin::v1::Ending, raft::v1::Caller, v1::EndReason};
 use http::{HeaderMap, HeaderValue, header::USER_AGENT};
+use prost::Message as _;
 
-use super::status::Status;
+use super::{note, status::Status};
 use crate::{
     Api,
     admission::ticket::Ticket,
@@ -45,6 +46,8 @@ pub(crate) struct Metadata {
     pub(crate) client_cleans_up: bool,
     /// The idempotency key, under which a retry finds the first outcome. Empty if there is none.
     pub(crate) idempotency: Bytes,
+    /// Why the call deletes keys, for the timeline: from `conclave-end-reason-bin`, or a session's stream.
+    pub(crate) ending: Option<Rc<Ending>>,
     /// Whether the method is one of etcd's.
     pub(crate) is_etcd_api: bool,
     /// See [`is_from_etcd_go_client`].
@@ -110,8 +113,8 @@ impl Metadata {
 
     pub(crate) fn read(headers: &HeaderMap) -> Result<Self, Status> {
         // One pass over a call's few headers is cheaper than parsing and hashing each name to look it up.
-        let [mut version, mut leader, mut cleanup, mut key_bin, mut key, mut token, mut authorization] =
-            [None::<&HeaderValue>; 7];
+        let [mut version, mut leader, mut cleanup, mut key_bin, mut key, mut reason, mut token, mut authorization] =
+            [None::<&HeaderValue>; 8];
         for (name, value) in headers {
             let first = match name.as_str() {
                 "client-api-version" => &mut version,
@@ -119,6 +122,7 @@ impl Metadata {
                 "conclave-lock-cleanup" => &mut cleanup,
                 "conclave-idempotency-key-bin" => &mut key_bin,
                 "conclave-idempotency-key" => &mut key,
+                "conclave-end-reason-bin" => &mut reason,
                 "token" => &mut token,
                 "authorization" => &mut authorization,
                 _ => continue,
@@ -135,6 +139,7 @@ impl Metadata {
             require_leader: leader.is_some_and(|value| value.as_bytes() == b"true"),
             client_cleans_up: cleanup.is_some_and(|value| value.as_bytes() == b"client"),
             idempotency: idempotency(key_bin, key)?,
+            ending: reason.map(ending).transpose()?.flatten(),
             is_from_etcd_go_client: is_from_etcd_go_client(headers),
             token: token.or(authorization).cloned().map(|mut token| {
                 // Hides the token from `Debug` output.
@@ -171,6 +176,16 @@ fn idempotency(binary: Option<&HeaderValue>, text: Option<&HeaderValue>) -> Resu
         };
     state::check_idempotency_key(&key)?;
     Ok(key)
+}
+
+/// Returns `None` for a kind of reason that this version does not know.
+fn ending(header: &HeaderValue) -> Result<Option<Rc<Ending>>, Status> {
+    const MALFORMED: Status =
+        Status::new(Code::InvalidArgument, "conclave: conclave-end-reason-bin is not an EndReason in base64");
+
+    let encoded = BASE64.decode(header).map_err(|_| MALFORMED)?;
+    let reason = EndReason::decode(&encoded[..]).map_err(|_| MALFORMED)?;
+    Ok(reason.kind.is_some().then(|| note::ending_for(Some(reason))))
 }
 
 /// gRPC's encoding of binary metadata, in which padding is optional.

@@ -8,6 +8,7 @@ pub(crate) mod codec;
 pub(crate) mod metadata;
 pub(crate) mod method;
 pub(crate) mod metrics;
+pub(crate) mod note;
 pub(crate) mod readiness;
 pub(crate) mod registry_request;
 pub(crate) mod status;

@@ -108,7 +108,8 @@ pub(crate) async fn delete_range(api: &Api, message: Bytes, metadata: Metadata) 
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::DeleteRange(&request)).await?;
     let _in_flight = metadata.admit_write(api, size)?;
-    let response = api.handle.propose_for(caller, command::Kind::DeleteRange(request), metadata.idempotency).await?;
+    let command = command::Kind::DeleteRange(request);
+    let response = api.propose_write(&metadata, caller, command, metadata.idempotency.clone()).await?;
     Ok(encoded_response!(api, response, DeleteRange))
 }
 
@@ -127,7 +128,7 @@ pub(crate) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Txn(&request)).await?;
     let _in_flight = metadata.admit_write(api, size)?;
-    let reply = api.handle.propose_for(caller, command::Kind::Txn(request), metadata.idempotency).await?;
+    let reply = api.propose_write(&metadata, caller, command::Kind::Txn(request), metadata.idempotency.clone()).await?;
     let response = response_with_header!(api, reply, Txn);
     if let Some(record) = &metadata.audit_record {
         record.record_txn_branch(response.succeeded);

@@ -15,7 +15,10 @@ use conclave_state::{
 };
 use conclave_storage::types::LeaseId;
 use conclave_wire::{
-    conclave::raft::v1::{Caller, LeaseGrant, LeaseRevoke, command},
+    conclave::{
+        raft::v1::{Caller, LeaseGrant, LeaseRevoke, Note, command},
+        v1::ClientProcess,
+    },
     etcdserverpb as pb,
 };
 
@@ -25,6 +28,7 @@ use crate::{
     pipeline::{
         codec::{self, Encoded},
         metadata::Metadata,
+        note,
         status::Status,
     },
     policy::{
@@ -42,29 +46,39 @@ pub(crate) async fn grant(api: &Api, message: Bytes, metadata: Metadata) -> Resu
     let request: pb::LeaseGrantRequest = codec::decode(message)?;
     // A grant counts as one of the connection's in-flight writes, but has no payload bytes to charge.
     let _in_flight = metadata.admit_write(api, 0)?;
-    Ok(codec::encode(&grant_clamped(api, request, metadata.caller, metadata.idempotency).await?))
+    Ok(codec::encode(
+        &grant_clamped(api, &metadata, request, metadata.caller.clone(), metadata.idempotency.clone()).await?,
+    ))
 }
 
 /// Grants a lease of `ttl` seconds for a request that needs one but names none.
 pub(crate) async fn grant_any(api: &Api, metadata: &Metadata, ttl: i64) -> Result<i64, Error> {
     let caller = api.permit(metadata, &Request::AnyUser).await?;
-    Ok(grant_clamped(api, pb::LeaseGrantRequest { ttl, id: ANY_ID }, caller, Bytes::new()).await?.id)
+    Ok(grant_clamped(api, metadata, pb::LeaseGrantRequest { ttl, id: ANY_ID }, caller, Bytes::new()).await?.id)
 }
 
-/// Grants the lease of a new session.
-pub(crate) async fn grant_for_session(api: &Api, caller: Option<Caller>, ttl_ms: i64) -> Result<LeaseId, Error> {
-    Ok(LeaseId(grant_ms(api, ANY_ID, ttl_ms, caller, Bytes::new()).await?.id))
+/// Grants the lease of a new session. `metadata` must have its caller.
+pub(crate) async fn grant_for_session(
+    api: &Api,
+    metadata: &Metadata,
+    process: Option<&ClientProcess>,
+    ttl_ms: i64,
+) -> Result<LeaseId, Error> {
+    let note = api.handle.note(|| Note { client: Some(note::session_owner(metadata, process)), ..Note::default() });
+    Ok(LeaseId(grant_ms(api, ANY_ID, ttl_ms, metadata.caller.clone(), note, Bytes::new()).await?.id))
 }
 
 /// Grants a lease whose TTL is in seconds, after raising it to the minimum for the election timeout.
 async fn grant_clamped(
     api: &Api,
+    metadata: &Metadata,
     request: pb::LeaseGrantRequest,
     caller: Option<Caller>,
     idempotency: Bytes,
 ) -> Result<pb::LeaseGrantResponse, Error> {
     let election_ms = u64::try_from(api.limits.election_timeout.as_millis()).expect("election timeouts are below 50 s");
-    grant_ms(api, request.id, lease::clamp_ttl(request.ttl, election_ms)?, caller, idempotency).await
+    let note = api.handle.note(|| note::of_request(metadata, caller.as_ref()));
+    grant_ms(api, request.id, lease::clamp_ttl(request.ttl, election_ms)?, caller, note, idempotency).await
 }
 
 async fn grant_ms(
@@ -72,6 +86,7 @@ async fn grant_ms(
     id: i64,
     ttl_ms: i64,
     caller: Option<Caller>,
+    note: Option<Box<Note>>,
     idempotency: Bytes,
 ) -> Result<pb::LeaseGrantResponse, Error> {
     // In-flight grants are not counted, so the limit can be exceeded by the maximum number of in-flight writes.
@@ -87,7 +102,7 @@ async fn grant_ms(
         id => id,
     };
     let command = command::Kind::LeaseGrant(LeaseGrant { id, ttl_ms });
-    let response = api.handle.propose_for(caller, command, idempotency).await?;
+    let response = api.handle.propose_noted(caller, note, command, idempotency).await?;
     Ok(response_with_header!(api, response, LeaseGrant))
 }
 
@@ -113,7 +128,7 @@ pub(crate) async fn revoke_by_id(
 ) -> Result<pb::LeaseRevokeResponse, Error> {
     let caller = api.permit(metadata, &Request::WriteLease(id)).await?;
     let command = command::Kind::LeaseRevoke(LeaseRevoke { id: id.0 });
-    let response = api.handle.propose_for(caller, command, metadata.idempotency.clone()).await?;
+    let response = api.propose_write(metadata, caller, command, metadata.idempotency.clone()).await?;
     Ok(response_with_header!(api, response, LeaseRevoke))
 }
 

@@ -44,6 +44,6 @@ pub(crate) async fn unlock(api: &Api, message: Bytes, metadata: Metadata) -> Res
     state::check_delete_range(&delete).map_err(etcd_status)?;
     let caller = api.permit(&metadata, &Request::DeleteRange(&delete)).await.map_err(etcd_status)?;
     let command = command::Kind::DeleteRange(delete);
-    let response = api.handle.propose_for(caller, command, Bytes::new()).await.map_err(etcd_status)?;
+    let response = api.propose_write(&metadata, caller, command, Bytes::new()).await.map_err(etcd_status)?;
     Ok(codec::encode(&UnlockResponse { header: response_with_header!(api, response, DeleteRange).header }))
 }

@@ -13,7 +13,7 @@ use prost::Message;
 use crate::{
     Api, Method,
     admission::Principal,
-    pipeline::{codec, metadata::Metadata, registry_request::decode, status::Status},
+    pipeline::{codec, metadata::Metadata, note, registry_request::decode, status::Status},
     policy::authz::Consistency,
 };
 
@@ -58,7 +58,8 @@ async fn write(api: &Api, method: Method, message: Bytes, mut metadata: Metadata
     let metadata = api.permit_and_remember(metadata, &permission).await?;
     let authorize = |view: &ReadView| api.authorize_in_view(view, &metadata, &permission).map(drop);
 
-    let revision = api.registry.write(&api.handle, &write, &authorize).await?;
+    let client = note::sender(metadata.origin(), metadata.caller.as_ref());
+    let revision = api.registry.write(&api.handle, &write, Some(&client), &authorize).await?;
     // A DNS query to this member then sees the write, unless the catalog merges it with other changes of a large service.
     // The write has succeeded even if this wait fails.
     let _ = api.registry.catalog_at(revision).await;

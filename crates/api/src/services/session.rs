@@ -16,7 +16,7 @@ use conclave_state::{
     state,
 };
 use conclave_storage::types::LeaseId;
-use conclave_wire::conclave::v1::{HoldResponse, Open, SessionStream};
+use conclave_wire::conclave::v1::{ClientProcess, EndReason, HoldResponse, Open, SessionStream};
 use futures::future::OptionFuture;
 use tokio::time::Instant;
 
@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     Api,
-    pipeline::{metadata::Metadata, status::Status},
+    pipeline::{metadata::Metadata, note, status::Status},
     policy::{auth_changes::AuthStatus, identification::Credential},
 };
 
@@ -55,11 +55,18 @@ pub(crate) struct HeldSession {
     auth_status: AuthStatus,
     /// `None` if the client needs no login at a restarted member, because it has a certificate or a signed token.
     departure: Option<Turn>,
+    /// This member ends the stream for lack of heartbeats.
+    has_fallen_silent: bool,
 }
 
 impl HeldSession {
     /// Creates a session if `open.session` is 0. Otherwise attaches the stream to that session, which may have ended.
-    pub(crate) async fn open(api: &Rc<Api>, metadata: Metadata, open: Open) -> Result<Self, Status> {
+    pub(crate) async fn open(
+        api: &Rc<Api>,
+        metadata: Metadata,
+        open: Open,
+        process: Option<&ClientProcess>,
+    ) -> Result<Self, Status> {
         let Open { session, stream, ttl_ms, grace_ms, delay_ms, ends_with_promise } = open;
         let terms = Terms::new(ttl_ms, grace_ms, delay_ms)
             .map_err(|error| Status::with(Code::InvalidArgument, error.to_string()))?;
@@ -77,7 +84,7 @@ impl HeldSession {
                 api.handle.stats().sessions_refused.fetch_add(1, Relaxed);
                 return Err(FULL);
             }
-            let id = lease::grant_for_session(api, metadata.caller.clone(), terms.lease_ttl_ms()).await?;
+            let id = lease::grant_for_session(api, &metadata, process, terms.lease_ttl_ms()).await?;
             (id, Hold::granted(terms, requested_ms), Phase::Held)
         } else {
             let id = LeaseId(session);
@@ -88,6 +95,10 @@ impl HeldSession {
             }
         };
 
+        if !is_new && phase == Phase::Held {
+            api.handle.report_resumed(id, || note::session_owner(&metadata, process));
+        }
+
         let has_simple_token = matches!(metadata.credential.get(), Some(Credential::SimpleToken));
         let password_user = metadata.caller.as_ref().filter(|_| has_simple_token);
         let departure = password_user.map(|caller| api.signals.departures.join(&caller.user));
@@ -97,7 +108,7 @@ impl HeldSession {
         api.session_streams.insert(api, &state);
         api.handle.with_session_load(|load, _| load.add_session());
         renew_if_due(api, &state);
-        Ok(Self { api: Rc::clone(api), id, stream, state, auth_status, departure })
+        Ok(Self { api: Rc::clone(api), id, stream, state, auth_status, departure, has_fallen_silent: false })
     }
 
     pub(crate) fn metadata(&self) -> &Metadata {
@@ -146,8 +157,9 @@ impl HeldSession {
         others.iter().map(|name| self.api.session_streams.share_heartbeat(&self.api, &self.state, *name)).collect()
     }
 
-    pub(crate) async fn close(&mut self) -> Result<HoldResponse, Error> {
-        lease::revoke_by_id(&self.api, self.metadata(), self.id).await?;
+    pub(crate) async fn close(&mut self, reason: Option<EndReason>) -> Result<HoldResponse, Error> {
+        let metadata = Metadata { ending: Some(note::ending_for(reason)), ..self.metadata().clone() };
+        lease::revoke_by_id(&self.api, &metadata, self.id).await?;
         Ok(self.end())
     }
 
@@ -161,28 +173,31 @@ impl HeldSession {
     pub(crate) async fn run(&mut self) -> Result<HoldResponse, Status> {
         loop {
             tokio::select! {
-                () = self.api.auth_changes.until_other_than(self.auth_status) => {
-                    self.auth_status = self.api.auth_changes.status();
-                    // The permissions on the session's keys are checked with each renewal.
-                    if let Err(error) = self.api.check_access(self.metadata(), &state::Request::AnyUser) {
-                        return Err(self.detach(error));
-                    }
-                }
-                () = self.state.attention.notified() => {
-                    if self.state.is_revoked.get() {
-                        return Ok(self.end());
-                    }
-                    if let Some(error) = self.state.failure.take() {
-                        return Err(self.detach(error));
-                    }
-                    renew_if_due(&self.api, &self.state);
-                }
-                // The stream is not detached, so dropping it reports the break.
-                () = self.state.promise_runs_out() => return Err(SILENT),
-                Some(()) = OptionFuture::from(self.departure.as_mut().map(Turn::begins)) => {
-                    return Err(self.detach(Error::Stopped));
-                }
+                           () = self.api.auth_changes.until_other_than(self.auth_status) => {
+                               self.auth_status = self.api.auth_changes.status();
+                               // The permissions on the session's keys are checked with each renewal.
+                               if let Err(error) = self.api.check_access(self.metadata(), &state::Request::AnyUser) {
+                                   return Err(self.detach(error));
+                               }
+                           }
+                           () = self.state.attention.notified() => {
+                               if self.state.is_revoked.get() {
+                                   return Ok(self.end());
+                               }
+                               if let Some(error) = self.state.failure.take() {
+                                   return Err(self.detach(error));
+                               }
+                               renew_if_due(&self.api, &self.state);
+                           }
+                           // The stream is not detached, so dropping it reports the break.
+                           () = self.state.promise_runs_out() => {
+            self.has_fallen_silent = true;
+            return Err(SILENT);
             }
+                           Some(()) = OptionFuture::from(self.departure.as_mut().map(Turn::begins)) => {
+                               return Err(self.detach(Error::Stopped));
+                           }
+                       }
         }
     }
 
@@ -209,11 +224,11 @@ impl Drop for HeldSession {
             return;
         }
 
-        let Self { id, stream, .. } = *self;
+        let Self { id, stream, has_fallen_silent, .. } = *self;
         let remaining_ms = self.state.promises.borrow().remaining_after_break_ms(self.state.now_ms());
         let api = Rc::clone(&self.api);
         tokio::task::spawn_local(async move {
-            if let Err(error) = api.handle.session_broke(id, stream, remaining_ms).await {
+            if let Err(error) = api.handle.session_broke(id, stream, remaining_ms, has_fallen_silent).await {
                 tracing::debug!(%error, session = id.0, "cannot report a broken session stream; the session lasts until its lease expires");
             }
         });

@@ -200,6 +200,7 @@ async fn propose(
 ) -> Result<pb::TxnResponse, Error> {
     api.check_size(txn.encoded_len())?;
     let caller = api.permit(metadata, &state::Request::Txn(&txn)).await?;
-    let response = api.handle.propose_for(caller, command::Kind::Txn(txn), idempotency_key.unwrap_or_default()).await?;
+    let response =
+        api.propose_write(metadata, caller, command::Kind::Txn(txn), idempotency_key.unwrap_or_default()).await?;
     Ok(response_with_header!(api, response, Txn))
 }

@@ -7,10 +7,16 @@
 //! that it made under the lock. The next waiter may then proceed before the release commits.
 
 use bytes::Bytes;
-use conclave_state::{error::Error, session::requests::Enter};
+use conclave_state::{
+    error::Error,
+    session::{Rule, requests::Enter},
+};
 use conclave_storage::types::Revision;
 use conclave_wire::{
-    conclave::{raft::v1::command, v1::ReleaseRequest},
+    conclave::{
+        raft::v1::{Note, command},
+        v1::ReleaseRequest,
+    },
     etcdserverpb as pb,
 };
 
@@ -20,7 +26,11 @@ use super::{
     reads::range_response,
     waiter_key::{OwnWrite, WaiterKey, authorize_and_announce, queue_prefix},
 };
-use crate::{Api, pipeline::metadata::Metadata, services::kv::response_with_header};
+use crate::{
+    Api,
+    pipeline::{metadata::Metadata, note},
+    services::kv::response_with_header,
+};
 
 /// A waiter key that was just created or found.
 pub(crate) struct Entered {
@@ -39,6 +49,8 @@ pub(crate) struct Entry {
     lease: i64,
     /// The key has a number after `NAME/LEASE`, as in Conclave's own lock services but not in etcd's.
     is_numbered: bool,
+    /// The lock has several permits, which its keys do not show.
+    is_semaphore: bool,
     txn: pb::TxnRequest,
     /// The keys that the request releases.
     releases: Vec<ReleaseRequest>,
@@ -65,7 +77,8 @@ impl Entry {
             Enter { prefix: &prefix, put, rewrite_if_exists: is_numbered, check_empty, releases: &options.releases }
                 .request();
         let idempotency_key = api.new_idempotency_key();
-        Self { prefix, key, lease, is_numbered, txn, releases: options.releases.clone(), idempotency_key }
+        let is_semaphore = matches!(options.kind.rule(), Rule::Holders(2..));
+        Self { prefix, key, lease, is_numbered, is_semaphore, txn, releases: options.releases.clone(), idempotency_key }
     }
 
     pub(crate) async fn try_enter(&self, api: &Api, metadata: &Metadata) -> Result<Entered, Error> {
@@ -89,10 +102,12 @@ impl Entry {
             api.wait_queues.batch_delay(&self.prefix).await;
         }
 
-        let response = api
-            .handle
-            .propose_until(call_ended, caller, command::Kind::Txn(self.txn.clone()), self.idempotency_key.clone())
-            .await?;
+        let semaphore_lease = if self.is_semaphore { self.lease } else { 0 };
+        let build_note = || Note { semaphore_lease, ..note::of_request(metadata, caller.as_ref()) };
+        let note = if self.is_semaphore || !self.releases.is_empty() { api.handle.note(build_note) } else { None };
+        let command = command::Kind::Txn(self.txn.clone());
+        let response =
+            api.handle.propose_until(call_ended, caller, note, command, self.idempotency_key.clone()).await?;
 
         let reply = response_with_header!(api, response, Txn);
         let header = reply.header.unwrap_or_default();

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use conclave_state::{
     error::Code,
     mvcc::{self, ReadView},
-    session::Rule,
+    session::{self, Rule},
 };
-use conclave_storage::types::Revision;
+use conclave_storage::types::{LeaseId, Revision};
 use conclave_wire::mvccpb::{Event, KeyValue, event::EventType};
 use tokio::sync::watch;
 
@@ -75,11 +75,6 @@ impl ForeignKeys {
     }
 }
 
-/// A lock key names its own lease after the prefix: in hexadecimal, or in decimal as Node's `etcd3` does. In the key
-/// of a nested lock, that comes in a later segment.
 fn is_lock_key(prefix: &[u8], kv: &KeyValue) -> bool {
-    let rest = String::from_utf8_lossy(kv.key.strip_prefix(prefix).unwrap_or_default());
-    // The cast accepts a negative ID with a sign or in two's complement.
-    let names_lease = |segment: &str, radix| i128::from_str_radix(segment, radix).is_ok_and(|id| id as i64 == kv.lease);
-    kv.lease != 0 && rest.split('/').any(|segment| names_lease(segment, 16) || names_lease(segment, 10))
+    session::is_lock_key(prefix, &kv.key, LeaseId(kv.lease))
 }

@@ -175,7 +175,7 @@ async fn commit(
 ) -> Result<pb::TxnResponse, Error> {
     let caller = authorize_and_announce(api, metadata, &txn, releases).await?;
     let no_idempotency_key = Bytes::new();
-    let response = api.handle.propose_for(caller, command::Kind::Txn(txn), no_idempotency_key).await?;
+    let response = api.propose_write(metadata, caller, command::Kind::Txn(txn), no_idempotency_key).await?;
     Ok(response_with_header!(api, response, Txn))
 }
 

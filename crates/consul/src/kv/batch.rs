@@ -17,7 +17,7 @@ use conclave_state::{
     state::{Reply, prefix_end},
 };
 use conclave_wire::{
-    conclave::raft::v1::command::Kind,
+    conclave::raft::v1::{Note, command::Kind},
     etcdserverpb::{
         Compare, DeleteRangeRequest, PutRequest, TxnRequest,
         compare::{CompareResult, CompareTarget, TargetUnion},
@@ -133,12 +133,13 @@ pub(crate) fn held_key(session: &str, key: &[u8]) -> Bytes {
 pub(crate) async fn propose(
     handle: &Handle,
     view: &ReadView,
+    note: Option<Box<Note>>,
     command: Kind,
     quotas: Quotas,
 ) -> Result<Option<i64>, Error> {
     let outcome = match quotas {
-        Quotas::Enforced => handle.propose_for(system_caller(view), command, Bytes::new()).await,
-        Quotas::Waived => propose_essential(handle, view, command).await,
+        Quotas::Enforced => handle.propose_noted(system_caller(view), note, command, Bytes::new()).await,
+        Quotas::Waived => propose_essential(handle, view, note, command).await,
     };
     match outcome {
         Ok(ProposalResult { reply: Reply::Txn(response), .. }) if !response.succeeded => Ok(None),

@@ -9,11 +9,14 @@ use std::sync::Arc;
 use conclave_api::{Principal, ReadMeter};
 use conclave_registry::consul_records::Table;
 use conclave_state::{auth::Access, error::Error as StoreError, memory::Charge, mvcc::ReadView};
-use conclave_wire::conclave::raft::v1::command::Kind;
+use conclave_wire::conclave::{
+    admin::v1::ending::Cause,
+    raft::v1::{Note, command::Kind},
+};
 
 use super::{
     batch::propose,
-    operation::Transaction,
+    operation::{Transaction, Verb},
     permissions::Permissions,
     plan::{COMMIT_INDEX, Outcome, Plan, plan},
 };
@@ -84,7 +87,9 @@ impl Consul {
             }
             // `quotas` says whether the write must fit the quotas. `None` means that the batch had no effect, because
             // the data, the permissions or the leader changed, so the loop tries again.
-            if let Some(revision) = propose(handle, &view, Kind::Txn(request), quotas).await? {
+            if let Some(revision) =
+                propose(handle, &view, self.note_for(&txn, principal), Kind::Txn(request), quotas).await?
+            {
                 // The plan could not know the revision of its own writes, and used `COMMIT_INDEX` as a placeholder.
                 let indexes =
                     outcome.iter_mut().flatten().flat_map(|entry| [&mut entry.create_index, &mut entry.modify_index]);
@@ -93,5 +98,23 @@ impl Consul {
             }
         }
         Err(too_many_conflicts())
+    }
+
+    /// Returns the note of a transaction that may end a lock. An unlock names the session, so it comes from the holder.
+    fn note_for(&self, txn: &Transaction, principal: &Principal) -> Option<Box<Note>> {
+        let handle = self.access.handle();
+        let verbs = || txn.operations.iter().map(|operation| &operation.verb);
+        if verbs().any(|verb| matches!(verb, Verb::Delete | Verb::DeleteCas(_) | Verb::DeleteTree)) {
+            self.sender_note(principal)
+        } else if verbs().any(|verb| matches!(verb, Verb::Unlock(_))) {
+            handle.ending_note(Cause::Released, "")
+        } else {
+            None
+        }
+    }
+
+    /// Returns a note that only names the request's sender.
+    pub(crate) fn sender_note(&self, principal: &Principal) -> Option<Box<Note>> {
+        self.access.handle().note(|| Note { client: Some(self.access.client(principal)), ..Note::default() })
     }
 }

@@ -17,7 +17,7 @@ use conclave_state::{
     mvcc::{self, Browse, KeyRange, ReadView},
     state::prefix_end,
 };
-use conclave_wire::conclave::raft::v1::{LeaseGrant, LeaseRevoke, command::Kind};
+use conclave_wire::conclave::raft::v1::{LeaseGrant, LeaseRevoke, Note, command::Kind};
 
 use crate::kv::{
     batch::{Batch, Quotas, held_key, propose},
@@ -32,8 +32,8 @@ const MIN_LEASE_TTL: Duration = Duration::from_secs(1);
 const BATCH_KEYS: usize = 64;
 const BATCH_BYTES: usize = 64 << 10;
 
-/// Invalidates the session, releases or deletes its keys, and deletes it.
-pub(super) async fn end(handle: &Handle, session: &Session) -> Result<(), Error> {
+/// Invalidates the session, releases or deletes its keys, and deletes it. The first step carries the `note`.
+pub(super) async fn end(handle: &Handle, session: &Session, note: Option<Box<Note>>) -> Result<(), Error> {
     let delay = Duration::from_nanos(session.lock_delay_ns).min(MAX_LOCK_DELAY);
     let mut ending = Ending { handle, session, delay, delay_lease: None };
     let mut conflicts = 0;
@@ -44,8 +44,8 @@ pub(super) async fn end(handle: &Handle, session: &Session) -> Result<(), Error>
         }
         let committed = match Table::Alive.get(&view, &session.id) {
             Some(alive) => {
-                let (invalidated, ()) =
-                    tokio::join!(biased; ending.invalidate(&view, alive.lease), ending.delete_if_without_keys(&view));
+                let invalidation = ending.invalidate(&view, alive.lease, note.clone());
+                let (invalidated, ()) = tokio::join!(biased; invalidation, ending.delete_if_without_keys(&view));
                 invalidated?
             }
             None => ending.release_some(&view).await?,
@@ -66,15 +66,15 @@ struct Ending<'a> {
 
 impl Ending<'_> {
     /// Removes the session's row in [`Table::Alive`], by revoking its lease if it has one. Returns whether that committed.
-    async fn invalidate(&self, view: &ReadView, lease: i64) -> Result<bool, Error> {
+    async fn invalidate(&self, view: &ReadView, lease: i64, note: Option<Box<Note>>) -> Result<bool, Error> {
         if lease != NO_LEASE {
             // A revocation takes no space, so it needs no waiver of the quotas.
             let revoke = Kind::LeaseRevoke(LeaseRevoke { id: lease });
-            return Ok(propose(self.handle, view, revoke, Quotas::Enforced).await?.is_some());
+            return Ok(propose(self.handle, view, note, revoke, Quotas::Enforced).await?.is_some());
         }
         let mut batch = Batch::default();
         batch.delete(Table::Alive.key(&self.session.id));
-        self.commit(view, Kind::Txn(batch.into_request())).await
+        Ok(propose(self.handle, view, note, Kind::Txn(batch.into_request()), Quotas::Waived).await?.is_some())
     }
 
     /// Sends the last step together with the first, so that both can share one sync. It has an effect only if the
@@ -93,7 +93,7 @@ impl Ending<'_> {
 
     /// Returns whether the command committed. Quotas are waived, so that they cannot keep a session's keys locked.
     async fn commit(&self, view: &ReadView, command: Kind) -> Result<bool, Error> {
-        Ok(propose(self.handle, view, command, Quotas::Waived).await?.is_some())
+        Ok(propose(self.handle, view, None, command, Quotas::Waived).await?.is_some())
     }
 
     /// Releases the next batch of keys, and returns whether it committed.

@@ -12,7 +12,10 @@ use conclave_registry::{
     consul_records::{Session, Table, decode},
 };
 use conclave_state::mvcc::{self, Browse, KeyRange, ReadView};
-use conclave_wire::conclave::raft::v1::command::Kind;
+use conclave_wire::conclave::{
+    admin::v1::ending::Cause,
+    raft::v1::{Note, command::Kind},
+};
 use tokio::{
     sync::Semaphore,
     task::{spawn_local, yield_now},
@@ -119,7 +122,8 @@ impl Reaper<'_> {
             for id in ids.iter().filter(|id| Table::Alive.get(view, id).is_none()) {
                 if let Some(session) = Session::read(view, &String::from_utf8_lossy(id)) {
                     found = true;
-                    self.start_ending(session).await;
+                    // The expiry's own entry has said why.
+                    self.start_ending(session, None).await;
                 }
             }
         }
@@ -136,7 +140,7 @@ impl Reaper<'_> {
                 if let Some(reason) = checks::first_failure(catalog, &session) {
                     tracing::info!(session = session.id, reason, "Consul session failed a health check");
                     found = true;
-                    self.start_ending(session).await;
+                    self.start_ending(session, self.handle.ending_note(Cause::FailedCheck, &reason)).await;
                 }
             }
         }
@@ -144,7 +148,7 @@ impl Reaper<'_> {
     }
 
     /// Ends the session in a new task, unless one is already doing so.
-    async fn start_ending(&self, session: Session) {
+    async fn start_ending(&self, session: Session, note: Option<Box<Note>>) {
         if !self.ending_ids.borrow_mut().insert(session.id.clone()) {
             return;
         }
@@ -152,7 +156,7 @@ impl Reaper<'_> {
         let handle = self.handle.clone();
         let ids = Rc::clone(&self.ending_ids);
         spawn_local(async move {
-            if let Err(error) = ending::end(&handle, &session).await {
+            if let Err(error) = ending::end(&handle, &session, note).await {
                 tracing::warn!(session = session.id, %error, "cannot end Consul session; retrying");
                 sleep(RETRY_DELAY).await;
             }
@@ -202,7 +206,8 @@ impl Reaper<'_> {
         while let Some(ids) = rows.next_names(view).await {
             for session in ids.iter().filter_map(|id| Session::read(view, &String::from_utf8_lossy(id))) {
                 if nodes.contains(&session.node.to_ascii_lowercase()) {
-                    self.start_ending(session).await;
+                    self.start_ending(session, self.handle.ending_note(Cause::FailedCheck, "its node has failed"))
+                        .await;
                 }
             }
         }
@@ -222,7 +227,7 @@ impl Reaper<'_> {
                     let request = removal(&view, table, &names, cutoff).into_request();
                     if !request.success.is_empty() {
                         // After a failure or conflict, the next pass removes them.
-                        let _ = propose(self.handle, &view, Kind::Txn(request), Quotas::Waived).await;
+                        let _ = propose(self.handle, &view, None, Kind::Txn(request), Quotas::Waived).await;
                     }
                 }
             }

@@ -20,7 +20,10 @@ use conclave_state::{
     mvcc::{self, ReadView},
 };
 use conclave_storage::types::LeaseId;
-use conclave_wire::conclave::raft::v1::{LeaseGrant, command::Kind};
+use conclave_wire::conclave::{
+    admin::v1::ClientIdentity,
+    raft::v1::{LeaseGrant, Note, command::Kind},
+};
 use http::StatusCode;
 use serde_json::json;
 use tokio::time::timeout;
@@ -53,7 +56,7 @@ impl Consul {
             let view = self.view_for_new_session(&session.node, principal).await?;
             let is_checked = self.resolve_checks(&mut session, caller).await?;
             session.id = id::random();
-            if self.store_session(&view, &session, ttl, is_checked).await? {
+            if self.store_session(&view, &session, ttl, is_checked, principal).await? {
                 return Ok(reply::json(json!({ "ID": session.id }).to_string()));
             }
         }
@@ -108,6 +111,7 @@ impl Consul {
         session: &Session,
         ttl: Duration,
         is_checked: bool,
+        principal: &Principal,
     ) -> Result<bool, Error> {
         let handle = self.access.handle();
         // Sessions without a TTL need no lease, but the same limit bounds their number.
@@ -129,7 +133,10 @@ impl Consul {
         let request = batch.into_request();
         self.access.charge_write_rates([Table::Sessions.key(&session.id)])?;
 
-        let store = propose(handle, view, Kind::Txn(request), Quotas::Enforced);
+        // Consul's clients do not describe their process, but name its machine as the node.
+        let client = ClientIdentity { host: session.node.clone(), ..self.access.client(principal) };
+        let note = handle.note(|| Note { client: Some(client), consul_session: session.id.clone(), ..Note::default() });
+        let store = propose(handle, view, note.clone(), Kind::Txn(request), Quotas::Enforced);
         if lease == NO_LEASE {
             return Ok(store.await?.is_some());
         }
@@ -137,7 +144,7 @@ impl Consul {
         // Both usually share one sync. If the grant has no effect or comes second, the transaction finds no lease, and
         // stores nothing.
         let grant = Kind::LeaseGrant(LeaseGrant { id: lease, ttl_ms: (ttl * TTL_FACTOR).as_millis() as i64 });
-        let (granted, stored) = tokio::join!(biased; propose(handle, view, grant, Quotas::Enforced), store);
+        let (granted, stored) = tokio::join!(biased; propose(handle, view, note, grant, Quotas::Enforced), store);
         granted?;
         Ok(stored?.is_some())
     }
@@ -180,7 +187,7 @@ impl Consul {
         let view = handle.linearizable().await?;
         if let Some(session) = permitted_session(&view, id, principal)? {
             drop(view);
-            ending::end(handle, &session).await?;
+            ending::end(handle, &session, self.sender_note(principal)).await?;
         }
         Ok(reply::json("true"))
     }
@@ -199,7 +206,7 @@ impl Consul {
         for session in
             sessions.iter().filter(|session| may_write_node(&session.node) || permissions.allow_session(session))
         {
-            ending::end(handle, session).await?;
+            ending::end(handle, session, self.sender_note(principal)).await?;
         }
         Ok(())
     }

@@ -80,6 +80,7 @@ pub fn entry(
             caller: None,
             proposer_term: term.0,
             wall_clock_ms: 0,
+            note: None,
         }),
         command: Some(entry::Command { kind: Some(command) }),
     }

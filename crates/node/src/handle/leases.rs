@@ -90,11 +90,12 @@ impl Handle {
     }
 
     /// Reports that a session's stream broke. The holder has `remaining_ms` to renew on another stream.
+    /// `silent` says that this member ended the stream for lack of heartbeats.
     ///
     /// # Errors
     /// As for [`Handle::lease_renew`]. The session then lasts until its lease expires.
-    pub async fn session_broke(&self, id: LeaseId, stream: u64, remaining_ms: u64) -> Result<(), Error> {
-        self.lease(id, LeaseOp::Shorten { stream, remaining_ms }, Pace::Urgent).await.map(|_| ())
+    pub async fn session_broke(&self, id: LeaseId, stream: u64, remaining_ms: u64, silent: bool) -> Result<(), Error> {
+        self.lease(id, LeaseOp::Shorten { stream, remaining_ms, silent: Some(silent) }, Pace::Urgent).await.map(|_| ())
     }
 
     /// Returns a lease's remaining and granted time, or `None` if it does not exist.

@@ -2,7 +2,7 @@
 //!
 //! A write is checked here, encoded (`encode`) and given an estimated time to apply (`cost`). It then waits for its
 //! result in the *mailbox*: the table of pending requests that each tokio runtime has. A read uses the *published
-//! view*, the store as of the last applied batch. The modules `leases`, `level` and `zookeeper` add further methods.
+//! view*, the store as of the last applied batch. `leases`, `level`, `notes` and `zookeeper` add further methods.
 //!
 //! A proposal that exceeds the quota or the agreed [feature level](conclave_state::version) is rejected before it
 //! reaches the log.
@@ -30,6 +30,7 @@ pub mod encode;
 pub mod leases;
 mod level;
 pub mod mailbox;
+pub mod notes;
 pub(crate) mod timeout_error;
 mod unconfirmed;
 pub mod zookeeper;
@@ -62,7 +63,7 @@ use conclave_storage::{
     engine::{Engine, MemoryUse, Size},
     types::{LogIndex, MemberId},
 };
-use conclave_wire::conclave::raft::v1::{Caller, command};
+use conclave_wire::conclave::raft::v1::{Caller, Note, command};
 use prost::Message as _;
 use tokio::sync::{oneshot, watch};
 
@@ -171,11 +172,11 @@ impl Handle {
         command: command::Kind,
         idempotency: Bytes,
     ) -> impl Future<Output = Result<ProposalResult, Error>> {
-        self.propose_until(pending(), caller, command, idempotency)
+        self.propose_noted(caller, None, command, idempotency)
     }
 
-    /// Like [`Handle::propose_for`], for a task that outlives its call. Tries to withdraw the command once `call_ended`
-    /// completes, but still reports the outcome.
+    /// Like [`Handle::propose_noted`], for a task that outlives its call. Tries to withdraw the command once
+    /// `call_ended` completes, but still reports the outcome.
     ///
     /// # Errors
     /// `Canceled` if the command was withdrawn, or as for [`Handle::propose`].
@@ -183,6 +184,7 @@ impl Handle {
         &self,
         call_ended: impl Future<Output = ()>,
         caller: Option<Caller>,
+        note: Option<Box<Note>>,
         command: command::Kind,
         idempotency: Bytes,
     ) -> Result<ProposalResult, Error> {
@@ -207,7 +209,7 @@ impl Handle {
         if self.shared.deletions.needs_measuring() {
             Box::pin(self.check_deletions(&command)).await?;
         }
-        self.propose_unchecked(call_ended, caller, command, idempotency).await
+        self.propose_unchecked(call_ended, caller, note, command, idempotency).await
     }
 
     /// Completes when an entry has been applied since the last call. Only one task of a member may use this.
@@ -253,7 +255,7 @@ impl Handle {
         if !self.shared.may_raise_alarms() || self.alarms().contains(&alarm) {
             return None;
         }
-        self.submit(None, proposer::raise(alarm), Bytes::new()).ok()
+        self.submit(None, None, proposer::raise(alarm), Bytes::new()).ok()
     }
 
     /// Like [`Self::propose_until`], without checking the command's feature level or the quota.
@@ -261,12 +263,13 @@ impl Handle {
         &self,
         call_ended: impl Future<Output = ()>,
         caller: Option<Caller>,
+        note: Option<Box<Note>>,
         command: command::Kind,
         idempotency: Bytes,
     ) -> Result<ProposalResult, Error> {
         let shared = &self.shared;
         let started_ms = shared.coarse_ms();
-        let mut waiting = self.submit(caller, command, idempotency)?;
+        let mut waiting = self.submit(caller, note, command, idempotency)?;
         let outcome = tokio::select! {
             biased;
             outcome = &mut waiting => outcome,
@@ -287,7 +290,13 @@ impl Handle {
     }
 
     /// Queues a proposal. An error means that nothing was proposed.
-    fn submit(&self, caller: Option<Caller>, command: command::Kind, idempotency: Bytes) -> Result<Waiting, Error> {
+    fn submit(
+        &self,
+        caller: Option<Caller>,
+        note: Option<Box<Note>>,
+        command: command::Kind,
+        idempotency: Bytes,
+    ) -> Result<Waiting, Error> {
         let shared = &self.shared;
         if shared.is_stopping() {
             return Err(Error::Stopped);
@@ -310,6 +319,7 @@ impl Handle {
         }
         // This rejects an entry that some member could not store or decode.
         encode::fit_to_cluster(&mut entry, size, |level| self.is_at_level(level))?;
+        let size = notes::attach(&mut entry, size, note);
         // Once an upgrade is finalized, every entry requires the cluster's level, so that a member of an earlier
         // version stops at the next write. Such a member checks the cluster's level only when it starts. Several could
         // otherwise join, look healthy, and then stop together at the first use of a new feature.
@@ -567,7 +577,7 @@ impl Handle {
     /// As for [`Handle::propose`].
     pub async fn report_corrupt(&self, member: MemberId) -> Result<(), Error> {
         let alarm = Alarm { kind: alarm::Kind::CORRUPT, member };
-        self.propose_unchecked(pending(), None, proposer::raise(alarm), Bytes::new()).await.map(drop)
+        self.propose_unchecked(pending(), None, None, proposer::raise(alarm), Bytes::new()).await.map(drop)
     }
 
     #[must_use]

@@ -147,7 +147,7 @@ impl Handle {
                 raising.detach();
             }
         }
-        self.submit(None, command, Bytes::new()).map(PendingWrite)
+        self.submit(None, None, command, Bytes::new()).map(PendingWrite)
     }
 
     /// If a write of `quota_bytes` would nearly exhaust the quota, starts a full compaction that may free enough space.
@@ -190,7 +190,7 @@ impl Handle {
     /// # Errors
     /// As for [`Handle::zk_write`].
     pub fn zk_close(&self, order: Order) -> Result<PendingWrite, Error> {
-        self.submit(None, self.zk_command(Action::Close(order)), Bytes::new()).map(PendingWrite)
+        self.submit(None, None, self.zk_command(Action::Close(order)), Bytes::new()).map(PendingWrite)
     }
 
     /// Deletes the containers and TTL nodes that are due by the leader's clock.

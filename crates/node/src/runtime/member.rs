@@ -178,7 +178,8 @@ fn shared<Io: LogIo>(parts: &Parts<Io>) -> Shared {
         // Replaying the log must not revive the authentication tokens of an earlier boot, which may have expired.
         tokens_above: parts.log.reader().last_index(),
     };
-    let shared = Shared::new(parts.identity, parts.state.published(), inbox, lessor, &parts.transport, options);
+    let mut shared = Shared::new(parts.identity, parts.state.published(), inbox, lessor, &parts.transport, options);
+    shared.timeline.clone_from(&config.timeline);
     shared.with_host(config.host.clone(), config.throttle, config.data_dir.clone())
 }
 

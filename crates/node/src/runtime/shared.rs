@@ -72,6 +72,7 @@ use crate::{
     peers::{membership::MemberListPublisher, transport::Transport},
     snapshot::sessions::OpenSnapshots,
     stages::prefetch::Prefetcher,
+    timeline_feed::TimelineFeed,
 };
 
 /// An unreachable index, which disables local reads.
@@ -152,6 +153,8 @@ pub(crate) struct Shared {
     pub(crate) lessor: Lessor,
     pub(crate) revocations: RevocationFeed,
     pub(crate) znode_subscriber: OnceLock<Arc<dyn Subscriber>>,
+    /// `None` if the timeline is off.
+    pub(crate) timeline: Option<Arc<TimelineFeed>>,
     pub(crate) compaction_hashes: Arc<CompactionHashes>,
     /// Clients' authentication tokens. Locked only while authentication is enabled.
     tokens: Mutex<Tokens>,
@@ -211,6 +214,7 @@ impl Shared {
             lessor,
             revocations: RevocationFeed::new(),
             znode_subscriber: OnceLock::new(),
+            timeline: None,
             deferred_renewals: DeferredRenewals::default(),
             pending_queries: PendingLeaseQueries::default(),
             raft_events: Arc::clone(transport.events()),

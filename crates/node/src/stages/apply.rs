@@ -6,7 +6,7 @@
 //! Readers and watchers rely on this order within a batch:
 //!
 //! 1. `State::apply` writes one batch and publishes its view.
-//! 2. The revisions go to the watch hub, so a watcher never sees a change before reads do.
+//! 2. The revisions go to the timeline's feed and the watch hub, so a watcher never sees a change before reads do.
 //! 3. The Raft thread receives the results of membership changes, and `server::peer` the new membership.
 //! 4. The lessor receives grants and revocations, so a renewal can immediately follow a grant response. Auth tokens
 //!    are registered before they are returned. The ZooKeeper front end receives the view with its events.
@@ -58,6 +58,7 @@ use crate::{
         stats::Stats,
         thread::{run_as, stop_process},
     },
+    timeline_feed::{Gap, GapCause},
 };
 
 /// Maximum entries per engine batch. Amortizes the fixed cost without delaying the first entry's response for long.
@@ -116,12 +117,22 @@ impl<Io: LogIo> Step<ApplyItem> for Mutex<ApplyStage<Io>> {
 
 impl<Io: LogIo> ApplyStage<Io> {
     pub(crate) fn new(
-        state: State,
+        mut state: State,
         staging: Arc<Mutex<Staging<Io>>>,
         shared: Arc<Shared>,
         items: Arc<Queue<ApplyItem>>,
         slow_ms: u64,
     ) -> Self {
+        if let Some(timeline) = &shared.timeline {
+            state.report_endings(timeline.tracked_prefixes());
+            timeline.add_gap(Gap {
+                cause: GapCause::Start,
+                after: Revision(0),
+                through: state.revision(),
+                index: state.applied().0,
+                applied_unix_ms: shared.host.wall_clock_ms(),
+            });
+        }
         let stage = Self {
             state,
             installing: None,
@@ -257,7 +268,8 @@ impl<Io: LogIo> ApplyStage<Io> {
             is_hashable_compaction(&entries[0]) && self.state.logical_bytes() <= compaction_hashes::MAX_STORE_BYTES;
         let recorder = is_hashed.then(|| self.shared.compaction_hashes.begin(self.state.read_view()));
         let affects_guard = entries.iter().any(crate::peers::membership::affects_guard);
-        let applied = self.state.apply(entries)?;
+        let revision_before = self.state.revision();
+        let mut applied = self.state.apply(entries)?;
         if affects_guard {
             self.shared.publish_members();
         }
@@ -277,6 +289,9 @@ impl<Io: LogIo> ApplyStage<Io> {
         applied.iter().for_each(|result| digests.add(result.index, result.digest));
         drop(digests);
 
+        if let Some(timeline) = &self.shared.timeline {
+            timeline.add_entries(revision_before, &mut applied, self.shared.host.wall_clock_ms());
+        }
         self.publish_results(applied, elapsed);
         Ok(())
     }
@@ -312,6 +327,16 @@ impl<Io: LogIo> ApplyStage<Io> {
         }
         if after.compacted > before.compacted {
             self.shared.reclaim.compacted(after.compacted);
+        }
+
+        if let Some(timeline) = &self.shared.timeline {
+            timeline.add_gap(Gap {
+                cause: GapCause::Snapshot,
+                after: before.revision,
+                through: after.revision,
+                index: snapshot.index,
+                applied_unix_ms: self.shared.host.wall_clock_ms(),
+            });
         }
 
         self.shared.stats.applied.installing.store(0, Relaxed);

@@ -446,12 +446,16 @@ impl<Io: LogIo> RaftStage<Io> {
     }
 
     fn lease_proposals(&self, term: Term, due: Vec<Kind>) -> Input {
-        for command in &due {
-            if let Kind::LeaseExpire(expired) = command {
+        let encode = |command: Kind| {
+            let mut note = None;
+            if let Kind::LeaseExpire(expired) = &command {
                 Stats::add(&self.shared.stats.leases_expired, expired.leases.len() as u64);
+                note = self.shared.expiry_note(term, expired);
             }
-        }
-        let encode = |command| self.shared.entry(term, Default::default(), command).encode_to_vec().into();
+            let mut entry = self.shared.entry(term, Default::default(), command);
+            entry.header.get_or_insert_default().note = note;
+            entry.encode_to_vec().into()
+        };
         Input::ProposeAsLeader(due.into_iter().map(encode).collect())
     }
 

@@ -101,7 +101,7 @@ impl Leadership {
     async fn commit(&self, write: &Write) {
         let still_leads = |_: &_| if self.is_current() { Ok(()) } else { Err(Error::NotLeader) };
         let key = &write.key;
-        match (self.registry.write(&self.handle, write, &still_leads).await, &write.change) {
+        match (self.registry.write(&self.handle, write, None, &still_leads).await, &write.change) {
             (Ok(_), Change::Probed { check, status, output, .. } | Change::Aliased { check, status, output, .. }) => {
                 tracing::info!(%key, check, status = status.as_str(), reason = output, "health check changed status");
             }

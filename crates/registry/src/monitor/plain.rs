@@ -156,7 +156,7 @@ impl PlainCheck {
                 let applied = if passed {
                     self.handle_pass(leader).await
                 } else {
-                    self.handle_failure(leader, failing_for).await
+                    self.handle_failure(leader, failing_for, outcome.reason().unwrap_or_default()).await
                 };
                 if let Err(error) = applied
                     && last_error != Some(error)
@@ -178,7 +178,7 @@ impl PlainCheck {
 
     /// Withdraws the record once the check has failed for long enough, and later removes the check itself. A check
     /// without a record just lets its lease expire.
-    async fn handle_failure(&self, leader: &Leadership, failing_for: Duration) -> Result<(), Error> {
+    async fn handle_failure(&self, leader: &Leadership, failing_for: Duration, reason: &str) -> Result<(), Error> {
         let Some(publication) = &self.publication else { return Ok(()) };
         // A member that has lost its leadership or was paused may have an outdated result.
         if !leader.is_current() {
@@ -186,7 +186,7 @@ impl PlainCheck {
         }
 
         if publication.is_withdrawal_due(failing_for) {
-            publication.withdraw(&leader.handle).await?;
+            publication.withdraw(&leader.handle, reason).await?;
         }
         if !publication.is_removal_due(failing_for) {
             return Ok(());

@@ -18,7 +18,10 @@ use conclave_state::{
 };
 use conclave_storage::types::LeaseId;
 use conclave_wire::{
-    conclave::raft::v1::{LeaseRevoke, command::Kind},
+    conclave::{
+        admin::v1::ending::Cause,
+        raft::v1::{LeaseRevoke, command::Kind},
+    },
     etcdserverpb::{
         self as pb,
         compare::{CompareTarget, TargetUnion},
@@ -104,7 +107,7 @@ impl Publication {
             // The exemption is bounded, because each record needs a definition and a full store accepts no new ones.
             // A full prefix quota gets no exemption: definitions are under another prefix, so clients could add more.
             Err(Error::NoSpace) if registry.has_allowance() => {
-                propose_essential(handle, &handle.read_view(), command).await?;
+                propose_essential(handle, &handle.read_view(), None, command).await?;
             }
             outcome => outcome?,
         }
@@ -113,8 +116,8 @@ impl Publication {
         Ok(())
     }
 
-    /// Deletes the record, unless another registration owns it.
-    pub(super) async fn withdraw(&self, handle: &Handle) -> Result<(), Error> {
+    /// Deletes the record, unless another registration owns it. `reason` is that of the last failed probe.
+    pub(super) async fn withdraw(&self, handle: &Handle, reason: &str) -> Result<(), Error> {
         // A record on another lease belongs to a live registration of the same address.
         let Some(published) = self.stored_record(handle).filter(|kv| kv.lease == self.definition.lease) else {
             return Ok(());
@@ -130,7 +133,10 @@ impl Publication {
         if belongs_to_healthy_instance {
             return Ok(());
         }
-        propose(handle, self.txn_if_unchanged(Some(&published), delete(&self.record_key))).await
+
+        let deletion = self.txn_if_unchanged(Some(&published), delete(&self.record_key));
+        let note = handle.ending_note(Cause::FailedCheck, reason);
+        handle.propose_noted(system_caller(&handle.read_view()), note, deletion, Bytes::new()).await.map(drop)
     }
 
     /// Deletes the check, and revokes its lease unless that has other keys.

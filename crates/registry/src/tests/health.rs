@@ -183,3 +183,30 @@ fn restoring_a_deleted_record_needs_the_allowance_but_following_a_node_does_not(
     assert!(!registry.is_essential(&Change::UpdateRecord, Some(&deleted), &next));
     assert!(registry.is_essential(&Change::UpdateRecord, Some(&on_recovered_node), &next));
 }
+
+#[test]
+fn a_departure_has_its_reason_but_never_the_output_of_a_heartbeat() {
+    use conclave_wire::conclave::admin::v1::ending::Cause;
+
+    let mut current = instance([tcp("a:1"), ttl()]);
+    current.checks.iter_mut().for_each(|check| check.status = Passing);
+    current.checks[1].overdue = true;
+    let reason = |change: Change, is_from_client| {
+        let ending = crate::departure::reason(&change, apply(&change, &current).as_ref(), is_from_client)?;
+        Some((ending.cause(), ending.detail))
+    };
+    let failed = |detail: &str| Some((Cause::FailedCheck, detail.to_owned()));
+
+    let heartbeat = |status| Change::Heartbeat { check: "ttl".into(), status, output: "password=secret".into() };
+    assert_eq!(reason(heartbeat(Warning), true), None);
+    assert_eq!(reason(heartbeat(Critical), true), failed("the check \"ttl\" is critical"));
+    assert_eq!(reason(Change::Expire { check: "ttl".into() }, false), failed("no heartbeat within its TTL"));
+
+    let probe = current.checks[0].target().unwrap().clone();
+    let probed = Change::Probed { check: "tcp".into(), probe, status: Critical, output: "refused".into() };
+    assert_eq!(reason(probed, false), failed("refused"));
+
+    assert_eq!(reason(Change::Deregister, true), Some((Cause::Released, "deregistered".to_owned())));
+    assert_eq!(reason(Change::Deregister, false), failed("its node has failed"));
+    assert_eq!(reason(Change::Maintenance(Some("x".into())), true).unwrap().0, Cause::Released);
+}

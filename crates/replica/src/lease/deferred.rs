@@ -79,7 +79,7 @@ mod tests {
     fn an_urgent_query_takes_earlier_renewals_along() {
         let query = |op| LeaseQuery { token: RequestToken(1), id: LeaseId(7), op, waited_ms: 0 };
         let renewal = query(LeaseOp::Renew { stream: 1 });
-        let broken = query(LeaseOp::Shorten { stream: 1, remaining_ms: 600 });
+        let broken = query(LeaseOp::Shorten { stream: 1, remaining_ms: 600, silent: None });
         let deferred = DeferredRenewals::default();
 
         deferred.add(10, renewal);

@@ -246,8 +246,9 @@ pub enum LeaseOp {
     Nothing,
     /// Renews the lease. `stream` is a session's stream number, or 0 for other leases.
     Renew { stream: u64 },
-    /// Shortens a session because its stream broke.
-    Shorten { stream: u64, remaining_ms: u64 },
+    /// Shortens a session because its stream broke. `silent` says whether the client fell silent, or else closed its
+    /// connection. A member of an earlier version does not tell.
+    Shorten { stream: u64, remaining_ms: u64, silent: Option<bool> },
     /// Renews a ZooKeeper session. Their IDs are separate from those of leases.
     RenewZooKeeper,
 }
@@ -269,7 +270,10 @@ impl LeaseOp {
             Self::RenewZooKeeper => {
                 expiry.renew(id, now_ms);
             }
-            Self::Shorten { stream, remaining_ms } => expiry.shorten(id, stream, remaining_ms, now_ms),
+            Self::Shorten { stream, remaining_ms, silent } => {
+                expiry.record_break(id, stream, silent, now_ms);
+                expiry.shorten(id, stream, remaining_ms, now_ms);
+            }
         }
     }
 }

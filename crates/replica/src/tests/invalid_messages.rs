@@ -198,7 +198,7 @@ fn random_message(rng: &mut ChaCha8Rng, to: u64) -> Message {
             1 => Some(Box::new(Extension::LeaseQueries(vec![LeaseQuery {
                 token,
                 id: LeaseId(1),
-                op: LeaseOp::Shorten { stream: rng.random(), remaining_ms: rng.random() },
+                op: LeaseOp::Shorten { stream: rng.random(), remaining_ms: rng.random(), silent: None },
                 waited_ms: u64::MAX,
             }]))),
             2 => Some(Box::new(Extension::LeaseResponses(vec![LeaseQueryResponse { token, lease: Some(lease) }]))),

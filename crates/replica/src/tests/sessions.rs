@@ -51,7 +51,7 @@ impl Leader {
 
     fn stream_broke(&self, stream: u64) {
         self.handle_query(RequestToken(8), LeaseOp::Renew { stream });
-        self.handle_query(RequestToken(9), LeaseOp::Shorten { stream, remaining_ms: GRACE_MS });
+        self.handle_query(RequestToken(9), LeaseOp::Shorten { stream, remaining_ms: GRACE_MS, silent: Some(false) });
     }
 
     fn remaining_ms(&self) -> i64 {

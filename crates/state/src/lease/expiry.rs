@@ -89,6 +89,20 @@ struct Lease {
     stream: u64,
     /// Until this time the holder may rely on a renewal by an earlier leader, on a stream unknown to this one.
     promised_until: u64,
+    lapse: Lapse,
+}
+
+/// Why a lease expires unless it is renewed again. It serves only the timeline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lapse {
+    NotRenewed,
+    /// No renewal has reached this leader. The client may have failed with the previous one.
+    NotRenewedSinceElection,
+    ConnectionClosed,
+    /// A session's heartbeats stopped, and no member saw its connection close.
+    FellSilent,
+    /// A session's stream broke, and its member did not say why.
+    Unknown,
 }
 
 /// Whether the log has a checkpoint of less than the lease's full TTL.
@@ -241,7 +255,8 @@ impl Expiry {
         // `promote` may have set the deadline more than one TTL ahead. A renewal never shortens the lease.
         let renewed = now_ms.saturating_add(lease.ttl_ms).saturating_add(deadlines.grace_ms);
         let deadline = lease.deadline.max(renewed);
-        deadlines.set(id, Lease { deadline, propose_at: deadline, last_activity_ms: now_ms, ..lease });
+        let lapse = Lapse::NotRenewed;
+        deadlines.set(id, Lease { deadline, propose_at: deadline, last_activity_ms: now_ms, lapse, ..lease });
         Some(signed(lease.ttl_ms))
     }
 
@@ -273,6 +288,25 @@ impl Expiry {
         if is_latest_stream && deadline < lease.deadline {
             deadlines.set(id, Lease { deadline, propose_at: deadline, ..lease });
         }
+    }
+
+    /// Remembers why a session's stream broke, unless the session has moved to a later stream or has expired already.
+    pub fn record_break(&mut self, id: LeaseId, stream: u64, silent: Option<bool>, now_ms: u64) {
+        let lease = self.0.as_mut().and_then(|deadlines| deadlines.leases.get_mut(&id));
+        if let Some(lease) = lease.filter(|lease| stream >= lease.stream && now_ms < lease.deadline) {
+            lease.lapse = match silent {
+                Some(true) => Lapse::FellSilent,
+                Some(false) => Lapse::ConnectionClosed,
+                None => Lapse::Unknown,
+            };
+        }
+    }
+
+    #[must_use]
+    pub fn lapse(&self, id: LeaseId) -> Option<Lapse> {
+        let lease = self.0.as_ref()?.leases.get(&id)?;
+        let is_session = lease.stream != NO_STREAM;
+        Some(if is_session && lease.lapse == Lapse::NotRenewed { Lapse::FellSilent } else { lease.lapse })
     }
 
     /// Returns the remaining and granted TTL in milliseconds. An expired lease that is not yet revoked has 0 remaining.
@@ -391,6 +425,7 @@ impl Deadlines {
             expiring: false,
             stream: NO_STREAM,
             promised_until: 0,
+            lapse: Lapse::NotRenewed,
         };
         self.remove(id);
         self.set(id, lease);
@@ -399,6 +434,7 @@ impl Deadlines {
     fn mark_inherited(&mut self, id: LeaseId, now_ms: u64) {
         if let Some(lease) = self.leases.get_mut(&id) {
             lease.promised_until = now_ms.saturating_add(lease.ttl_ms).saturating_add(lease.ttl_ms / DRIFT_DIVISOR);
+            lease.lapse = Lapse::NotRenewedSinceElection;
         }
     }
 

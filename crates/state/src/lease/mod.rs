@@ -35,7 +35,7 @@ mod table;
 mod tests;
 mod ttl;
 
-pub use expiry::{EXPIRY_BATCH, Expiry, TtlCheckpoint};
+pub use expiry::{EXPIRY_BATCH, Expiry, Lapse, TtlCheckpoint};
 pub use pace::{MAX_RENEWAL_WAIT_MS, Pace};
 pub use table::*;
 pub use ttl::{MAX_TTL_SECONDS, clamp_ttl};

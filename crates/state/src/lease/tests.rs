@@ -433,3 +433,28 @@ fn an_earlier_leaders_renewal_is_honoured() {
     assert_eq!(expiry.take_expired(15_004, 9), []);
     assert_eq!(expiry.take_expired(15_005, 9).len(), 1);
 }
+
+#[test]
+fn the_cause_of_an_expiry_lasts_until_the_next_renewal() {
+    use super::Lapse;
+
+    let (mut expiry, id) = (Expiry::new(), LeaseId(1));
+    expiry.promote(std::iter::once((id, with_full_ttl(5_000))), 0, 0, 0);
+    assert_eq!(expiry.lapse(id), Some(Lapse::NotRenewedSinceElection));
+    expiry.renew(id, 100);
+    assert_eq!(expiry.lapse(id), Some(Lapse::NotRenewed));
+
+    expiry.record_stream(id, 2);
+    expiry.record_break(id, 1, Some(false), 200);
+    assert_eq!(expiry.lapse(id), Some(Lapse::FellSilent), "the client had left that stream");
+    for (silent, lapse) in
+        [(None, Lapse::Unknown), (Some(true), Lapse::FellSilent), (Some(false), Lapse::ConnectionClosed)]
+    {
+        expiry.record_break(id, 2, silent, 300);
+        assert_eq!(expiry.lapse(id), Some(lapse));
+    }
+
+    expiry.renew(id, 400);
+    expiry.record_break(id, 2, Some(false), 5_400);
+    assert_eq!(expiry.lapse(id), Some(Lapse::FellSilent), "the connection closed only after the expiry");
+}

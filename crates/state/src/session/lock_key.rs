@@ -16,6 +16,12 @@ pub fn lock_prefix(key: &[u8], lease: LeaseId) -> Option<&[u8]> {
     [queue_prefix(key), without_last_segment].into_iter().flatten().find(is_followed_by_lease)
 }
 
+/// Returns whether a key below a lock's `name` is a lock key: of that lock, or of a nested one such as `NAME/a`.
+#[must_use]
+pub fn is_lock_key(name: &[u8], key: &[u8], lease: LeaseId) -> bool {
+    key.strip_prefix(name).unwrap_or(key).split(|byte| *byte == b'/').any(|segment| names_lease(segment, lease))
+}
+
 /// Most clients write the ID in hexadecimal, and Node's `etcd3` in decimal.
 fn names_lease(segment: &[u8], lease: LeaseId) -> bool {
     let Ok(segment) = str::from_utf8(segment) else { return false };
@@ -48,5 +54,11 @@ mod tests {
             assert_eq!(prefix(key, 31), None, "{key}");
         }
         assert_eq!(prefix("a/0", 0), None);
+    }
+
+    #[test]
+    fn the_lease_must_follow_the_name() {
+        assert!(is_lock_key(b"a/", b"a/nested/1f", LeaseId(31)));
+        assert!(!is_lock_key(b"1f/", b"1f/config", LeaseId(31)));
     }
 }

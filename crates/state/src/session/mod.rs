@@ -33,7 +33,7 @@ mod written;
 
 pub use hold::{Hold, Terms, TermsError};
 pub use load::{MIN_SESSIONS, SessionLoad};
-pub use lock_key::lock_prefix;
+pub use lock_key::{is_lock_key, lock_prefix};
 pub use promises::Promises;
 pub use wait_queue::{Rule, is_shared, queue_prefix, suffix};
 pub use waiters::{WaitMode, WaitOutcome, WaiterId, Waiters};

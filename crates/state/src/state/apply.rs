@@ -159,6 +159,11 @@ impl State {
         (self.last_applied.index, self.last_applied.term)
     }
 
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.last_applied.position.revision
+    }
+
     /// Raft's membership as of the applied index: opaque bytes of raft's ConfState, kept in the same value as `applied`.
     #[must_use]
     pub fn conf_state(&self) -> &[u8] {

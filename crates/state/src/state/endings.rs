@@ -2,7 +2,7 @@
 //!
 //! A key *ends* when it is deleted or moved off its lease. Only these keys are listed:
 //!
-//! - leased keys,
+//! - leased keys, and the endpoint records of services,
 //! - keys below the [`TrackedPrefixes`], which also end when they get another value,
 //! - all keys that an entry deletes for a reason that its note states.
 
@@ -12,6 +12,10 @@ use bytes::Bytes;
 use conclave_storage::types::{LeaseId, Revision};
 use conclave_wire::{conclave::raft::v1::Note, mvccpb::KeyValue};
 
+use crate::mvcc::LARGE_VALUE_BYTES;
+
+/// The client libraries ignore longer endpoint records too.
+const MAX_RECORD_BYTES: usize = 64 << 10;
 /// Limits the memory of the lists that one call to `State::apply` returns.
 const MAX_CALL_BYTES: usize = 4 << 20;
 /// A tracked key's value is an ID. A longer one is left out.
@@ -31,6 +35,8 @@ pub struct EndedKey {
     pub modified: Revision,
     /// The key still exists, with another lease or holder.
     pub is_replaced: bool,
+    /// Its value was an endpoint record of less than [`LARGE_VALUE_BYTES`]. A deletion does not read a larger one.
+    pub is_endpoint: bool,
 }
 
 /// The keys that one entry ended.
@@ -39,6 +45,19 @@ pub struct Endings {
     pub keys: Vec<EndedKey>,
     /// Keys are missing: they were too many, or were deleted before a crash.
     pub is_incomplete: bool,
+}
+
+/// A cheap test that rejects most values that are not the endpoint record of a service's instance.
+#[must_use]
+pub fn is_endpoint_record(value: &[u8]) -> bool {
+    value.len() <= MAX_RECORD_BYTES
+        && value.trim_ascii_start().starts_with(b"{")
+        && str::from_utf8(value).is_ok_and(|text| text.contains("\"Addr\""))
+}
+
+/// A member reads a large value only if a client needs it, so the answer must not depend on one.
+fn is_small_endpoint(kv: &KeyValue) -> bool {
+    kv.value.len() < LARGE_VALUE_BYTES && is_endpoint_record(&kv.value)
 }
 
 impl EndedKey {
@@ -71,7 +90,10 @@ impl Collector {
     }
 
     pub(super) fn deleted(&mut self, kv: &KeyValue) {
-        if self.tracked_prefixes.is_some() && (kv.lease != 0 || self.entry_has_reason || self.is_tracked(kv)) {
+        if self.tracked_prefixes.is_none() {
+            return;
+        }
+        if kv.lease != 0 || self.entry_has_reason || self.is_tracked(kv) || is_small_endpoint(kv) {
             self.add(kv, /* is_replaced */ false);
         }
     }
@@ -108,6 +130,7 @@ impl Collector {
             created: Revision(kv.create_revision),
             modified: Revision(kv.mod_revision),
             is_replaced,
+            is_endpoint: is_small_endpoint(kv),
         };
         self.bytes += ended.bytes();
         self.endings.keys.push(ended);

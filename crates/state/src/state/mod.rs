@@ -107,7 +107,7 @@ pub use apply::{Observer, State};
 pub use authorize::{Decision, Request, authorize, readable_ranges};
 pub use command::numbered;
 pub use decode::{MAX_TXN_DEPTH, decode_entry};
-pub use endings::{EndedKey, Endings, TrackedPrefixes};
+pub use endings::{EndedKey, Endings, TrackedPrefixes, is_endpoint_record};
 pub use guard::{
     IDEMPOTENCY_KEY_MAX_BYTES, check_delete_range, check_idempotency_key, check_nesting, check_put, check_range,
     check_range_stream, check_txn,

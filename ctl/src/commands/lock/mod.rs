@@ -195,6 +195,7 @@ async fn hold(
     };
     let holding = Holding::Lock(&guard);
     let ended = program::supervise(holder, &name, &holding, words, args.supervision, prepare, check_failed).await;
+    holder.kept = Some(guard);
     systemd_watchdog::take_back();
     program::exit_like(ended?)
 }

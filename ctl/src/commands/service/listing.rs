@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use conclave_client::{Backoff, Client, Error, Record, Registration, SessionOptions};
+use conclave_wire::conclave::v1::EndReason;
 use tokio::{
     task::JoinHandle,
     time::{Instant, timeout},
@@ -88,9 +89,9 @@ impl<'a> Listing<'a> {
     }
 
     /// Deletes the record, if it is published. Marking it as unhealthy would not do, because etcd's resolver ignores that.
-    pub(super) async fn withdraw(&mut self) {
+    pub(super) async fn withdraw(&mut self, reason: Option<EndReason>) {
         if let Some(registration) = self.registration.take() {
-            self.removal = Some(tokio::spawn(registration.leave()));
+            self.removal = Some(tokio::spawn(registration.leave_because(reason)));
         }
         let Some(removal) = &mut self.removal else { return };
 

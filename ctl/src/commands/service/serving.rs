@@ -13,6 +13,7 @@ use std::{
 use conclave_client::{Client, Discovery};
 use conclave_net::systemd;
 use conclave_supervisor::{Event, Running, Stop};
+use conclave_wire::conclave::v1::EndReason;
 use reqwest::Url;
 use rustix::process::Signal;
 use tokio::{
@@ -25,7 +26,9 @@ use super::listing::Listing;
 use crate::{
     cli::ServiceInstance,
     failure::Failure,
-    holding::{nested, program, program_check::ProgramCheck, readiness::InstanceReadiness, systemd_watchdog},
+    holding::{
+        end_reason, nested, program, program_check::ProgramCheck, readiness::InstanceReadiness, systemd_watchdog,
+    },
     print::{notice, notices, warn},
 };
 
@@ -75,9 +78,10 @@ pub(super) async fn run(
         absence.exited(*status);
         systemd_watchdog::take_back();
     }
+    let reason = exit_reason(event.as_ref(), &running);
     let stop = async {
         let leave = async {
-            listing.withdraw().await;
+            listing.withdraw(reason.clone()).await;
             if matches!(event, Some(Event::StopSignal(_))) && !listing.remaining_drain().is_zero() {
                 let _ = timeout(listing.remaining_drain(), drain(client, args, &mut running)).await;
             }
@@ -91,7 +95,7 @@ pub(super) async fn run(
         let ended = finish(&mut running, &mut signals, event, is_urgent, &mut last_calls).await;
         systemd_watchdog::take_back();
         if is_urgent {
-            listing.withdraw().await;
+            listing.withdraw(reason.clone()).await;
         }
         ended
     };
@@ -103,6 +107,15 @@ pub(super) async fn run(
     match refusal {
         Some(failure) => Err(failure),
         None => program::exit_like(ended.map_err(|error| program::cannot_run(&options.words, &error))?),
+    }
+}
+
+/// Returns how the program has failed, if that is why [`serve`] returned `event`.
+fn exit_reason(event: Option<&Event>, running: &Running) -> Option<EndReason> {
+    match event {
+        Some(Event::Ended(Ok(status))) => end_reason::of_exit(*status),
+        Some(_) => None,
+        None => end_reason::of_exit(running.tree.outlived_status()?),
     }
 }
 
@@ -199,7 +212,7 @@ async fn publish(
         warn(format_args!("the health check failed: {reason}; the instance is withdrawn until it passes"));
         readiness.fail();
         listing.absence.failed();
-        listing.withdraw().await;
+        listing.withdraw(Some(end_reason::failed_check(reason))).await;
         check.recovery().await;
     }
 }

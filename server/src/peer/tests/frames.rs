@@ -97,7 +97,9 @@ fn lease_query(n: u64) -> LeaseQuery {
         0 => LeaseOp::Nothing,
         1 => LeaseOp::Renew { stream: 0 },
         2 => LeaseOp::Renew { stream: u64::MAX },
-        _ => LeaseOp::Shorten { stream: n, remaining_ms: 601 },
+        _ => {
+            LeaseOp::Shorten { stream: n, remaining_ms: 601, silent: [None, Some(false), Some(true)][(n % 3) as usize] }
+        }
     };
     LeaseQuery { token: RequestToken(n << 50), id: LeaseId(-1), op, waited_ms: n % 100 }
 }

@@ -99,6 +99,7 @@ pub(crate) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
         downgrade_check_ms: milliseconds(config.downgrade_check),
         elections: Elections { early: config.early_election, pre_vote: config.pre_vote },
         slow_apply_ms: milliseconds(config.log.slow_apply),
+        timeline: None,
     }
 }
 

@@ -282,7 +282,7 @@ impl World {
         }
         self.session(at).is_closing = true;
         let stream = self.stream_of(at);
-        self.send_session_request(stream, Request::Close(Close {}));
+        self.send_session_request(stream, Request::Close(Close::default()));
     }
 
     /// Stops handling the responses of the current stream, for good.

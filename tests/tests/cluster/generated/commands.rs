@@ -52,7 +52,7 @@ fn run(seed: u64, pool: &DescriptorPool) -> Result<i64> {
             idempotency_key: generator.pick(&[String::new(), (log.len() / 3).to_string()]).into(),
             caller: Some(Caller { user: generator.pick(NAMES).to_owned(), auth_revision: u64::MAX }),
             proposer_term: 1,
-            wall_clock_ms: 0,
+            ..Header::default()
         };
         let membership = state::changes_membership(&kind);
         previous = Some(kind);

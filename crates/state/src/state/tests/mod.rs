@@ -6,6 +6,8 @@
 #[cfg(test)]
 mod costs;
 #[cfg(test)]
+mod endings;
+#[cfg(test)]
 mod guards;
 #[cfg(test)]
 mod idempotency;
