@@ -84,18 +84,30 @@ for chart in "${charts[@]}"; do
     # The sync has required values.
     [ "$values" != charts/conclave-sync/values.yaml ] || continue
     "$helm" lint --quiet --strict "charts/$chart" --values "$values" || fail "lint of $chart with $values"
-    # What other projects define (and we ourselves) is not in the schemas of Kubernetes.
-    template "$chart" "$values" --api-versions monitoring.coreos.com/v1 >"$work/all.yaml"
-    "$cache/bin/python" - "$work/all.yaml" "$work/known.yaml" <<'P'
-import sys, yaml
-foreign = ("conclave.dev/", "monitoring.coreos.com/", "cert-manager.io/")
-documents = [one for one in yaml.safe_load_all(open(sys.argv[1])) if one and not one["apiVersion"].startswith(foreign)]
-yaml.safe_dump_all(documents, open(sys.argv[2], "w"))
-P
-    "$cache/bin/kubernetes-validate" --quiet --strict --kubernetes-version=1.{33..37} "$work/known.yaml" ||
-      fail "$chart with $values is not valid in every supported version of Kubernetes"
+    template "$chart" "$values" --api-versions monitoring.coreos.com/v1 >"$work/rendered-$chart-${values##*/}"
   done
 done
+"$cache/bin/python" - "$work"/rendered-* <<'P'
+import functools, json, os, sys, yaml
+from kubernetes_validate import utils
+
+# The library would parse its large file of definitions again for each manifest.
+utils.schema_contents = functools.cache(utils.schema_contents)
+# What other projects define (and we ourselves) is not in the schemas of Kubernetes.
+foreign = ("conclave.dev/", "monitoring.coreos.com/", "cert-manager.io/")
+distinct = {
+    json.dumps(one): (one, os.path.basename(file))
+    for file in sys.argv[1:]
+    for one in yaml.load_all(open(file), yaml.CSafeLoader)
+    if one and not one["apiVersion"].startswith(foreign)
+}
+errors = [
+    utils.validate_resource(one, file, f"1.{minor}", strict=True, quiet=True, no_warn=False)
+    for minor in range(33, 38)
+    for one, file in distinct.values()
+]
+sys.exit("charts: a manifest is not valid in every supported version of Kubernetes" if any(errors) else None)
+P
 
 # Alerts and dashboards ask for numbers that our programs tell, and each alert has a runbook.
 for chart in "${charts[@]}"; do

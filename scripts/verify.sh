@@ -5,10 +5,13 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 test=(quick unit)
-verify=(quick_ignored cluster single compat faults tools situation_sample console site_sample other_tests doc_tests planted_copy charts dependencies lint)
+verify=(quick_ignored site_sample cluster single compat faults tools situation_sample other_tests charts console simulator_sample doc_tests planted_copy dependencies lint)
 soak=(long_tests situations site ageing schedules simulator chaos power rot mutants crash_points differential judges kubernetes apiserver benchmarks packages semver fuzz sanitize)
-# These use the CPU while the other suites wait for their servers.
-busy=(unit other_tests doc_tests planted_copy charts dependencies lint)
+# Most suites wait for their servers, and leave much of the CPU idle. So two more lanes run beside them, each in the
+# order above. That order keeps the unit tests, which use every core, apart from the suites with the most threads.
+second_lane=(unit other_tests charts console)
+# These have no timeouts, so they can run at low priority and take the CPU time that is left.
+third_lane=(simulator_sample doc_tests planted_copy dependencies lint)
 
 seed=1
 if [ "${1:-}" = --soak ]; then
@@ -41,7 +44,7 @@ build() {
   test_cargo build --workspace --message-format=json-render-diagnostics "$@" | sed -nE 's/.*"executable":"([^"]+)".*/\1/p'
 }
 
-# Builds a suite's programs, and prints their paths. They run without Cargo, which would wait for the busy suites' builds.
+# Builds a suite's programs, and prints their paths. They run without Cargo, which would wait for the other lanes' builds.
 programs_of() {
   local product=(--bin conclave --bin conclavectl)
   case $1 in
@@ -58,7 +61,9 @@ use_programs_of() {
   programs=$(programs_of "$1")
   export CONCLAVE_BIN=${CONCLAVE_BIN:-$(program conclave)} CONCLAVECTL_BIN=${CONCLAVECTL_BIN:-$(program conclavectl)}
   # Most tests wait for elections and timeouts rather than for the CPU.
-  export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 2))}
+  local waiting_tests=2
+  if is_among "$1" cluster single compat; then waiting_tests=4; fi
+  export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + waiting_tests))}
 }
 
 program() { grep -m 1 -E "/(debug/$1|out/$1-[0-9a-f]+)$" <<<"$programs"; }
@@ -120,19 +125,20 @@ cargo_tests() { test_cargo test --no-run "$@" && cargo test --locked --no-fail-f
 # tests/tests/tidy.rs checks that the package selections here have equal features, so that nothing compiles twice.
 prove_unit() { cargo_tests --lib --bin conclavectl; }
 
-# Every test target that no other suite runs, such as those of the operator and the simulator.
+# Every test target that no other suite runs, such as those of the operator.
 prove_other_tests() {
   local listed targets status=0
   listed=$(cargo metadata --locked --no-deps --format-version=1 | tr '{' '\n' |
     sed -nE 's/^"kind":\["(bin|test|example|bench)"\].*"name":"([^"]+)".*"test":true.*/--\1=\2/p' |
-    grep -vxE -- '--test=(quick|tools|tidy)|--bin=conclavectl')
+    grep -vxE -- '--test=(quick|tools|tidy|sim)|--bin=conclavectl')
   mapfile -t targets <<<"$listed"
   # Plain `cargo test` runs most of these, so they must pass with an empty cache.
   CONCLAVE_CACHE=$results/empty cargo_tests --workspace "${targets[@]}" || status=$?
-  cargo_tests --workspace --test peers -- --ignored || status=$?
+  cargo_tests --workspace --test peers -- --ignored h2spec:: || status=$?
   cargo_tests -p conclave-operator -p conclave-test-tools -p conclavectl --lib && return "$status"
 }
 
+prove_simulator_sample() { test_cargo test --workspace --test sim; }
 prove_doc_tests() { test_cargo test --no-fail-fast --workspace --doc; }
 prove_lint() { nice scripts/lint.sh; }
 # `make mutants` is run rarely, so the change that breaks a planted defect's code must be the one that fails.
@@ -303,9 +309,15 @@ for suite in "${suites[@]}"; do
   fi
 done
 
-waiting=() beside=() needs_tools=0
+first=() second=() third=() needs_tools=0
 for suite in "${suites[@]}"; do
-  if is_among "$suite" "${busy[@]}"; then beside+=("$suite"); else waiting+=("$suite"); fi
+  if is_among "$suite" "${second_lane[@]}"; then
+    second+=("$suite")
+  elif is_among "$suite" "${third_lane[@]}"; then
+    third+=("$suite")
+  else
+    first+=("$suite")
+  fi
   is_among "$suite" "${test[@]}" || needs_tools=1
 done
 
@@ -317,17 +329,20 @@ fi
 . scripts/suites.sh
 echo "prepared compilers and caches in $SECONDS s" | tee "$results/preparations"
 
-if ((${#waiting[@]} && ${#beside[@]})); then
+if ((${#first[@]} && ${#first[@]} < ${#suites[@]})); then
   # A failed build is reported by the suites that need it.
-  programs_of "${waiting[0]}" >/dev/null || true
+  programs_of "${first[0]}" >/dev/null || true
   (
     trap 'exit 130' INT QUIT
-    for suite in "${waiting[@]}"; do programs_of "$suite" >/dev/null || true; done
-    run_in_turn "${beside[@]}"
+    for suite in "${first[@]}" "${second[@]}"; do programs_of "$suite" >/dev/null || true; done
+    run_in_turn "${third[@]}" >"$results/third-lane" 2>&1 &
+    run_in_turn "${second[@]}"
+    wait
+    cat "$results/third-lane"
   ) >"$results/beside" 2>&1 &
   beside_job=$!
-  echo "The output of ${beside[*]} is in $results/beside, and follows at the end"
-  run_in_turn "${waiting[@]}"
+  echo "The output of" "${second[@]}" "${third[@]}" "is in $results, and follows at the end"
+  run_in_turn "${first[@]}"
   tail --pid="$beside_job" --lines=+1 --follow "$results/beside"
 else
   run_in_turn "${suites[@]}"

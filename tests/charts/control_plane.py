@@ -5,10 +5,11 @@ No controller or kubelet runs, so a test creates the Pods and claims that it nee
 
 import json
 import os
+import select
 import ssl
 import subprocess
+import threading
 import unittest
-from contextlib import closing
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 
@@ -16,6 +17,11 @@ import yaml
 from pods import ROOT, TIMEOUT_SECONDS, Manifest, Site
 
 TOKEN = "of-the-administrator"
+
+
+def definitions() -> list[Manifest]:
+    """Returns the operator's CRDs. The parser that is written in Python would take a second."""
+    return list(yaml.load_all((ROOT / "charts/conclave-operator/files/crds.yaml").read_text(), yaml.CSafeLoader))
 
 
 @unittest.skipUnless(os.environ.get("KUBERNETES_BIN"), "scripts/charts.sh needs micromamba to install Kubernetes")
@@ -32,6 +38,7 @@ class ControlPlane(Site):
         self.issue("authority", "authority")
         self.issue("kubernetes", "kubernetes", "authority")
         self.authority = self.root / "kubernetes/ca.crt"
+        self._thread = threading.local()
 
         self._write_credentials()
         self._start_store()
@@ -50,7 +57,9 @@ class ControlPlane(Site):
 
     def _spawn(self, program: Path, *arguments: str) -> subprocess.Popen[bytes]:
         with (self.directory("logs") / program.name).open("wb") as log:
-            process = subprocess.Popen([program, *arguments], cwd=self.root, stdout=log, stderr=log)
+            # With its small heap, a new API server would collect garbage all the time.
+            variables = os.environ | {"GOGC": "400"}
+            process = subprocess.Popen([program, *arguments], cwd=self.root, env=variables, stdout=log, stderr=log)
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
         return process
@@ -100,17 +109,34 @@ class ControlPlane(Site):
             return False
         return True
 
+    def _connection(self) -> HTTPSConnection:
+        """Returns this thread's connection, because a TLS handshake costs more than most requests."""
+        if not hasattr(self._thread, "connection"):
+            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            tls.load_verify_locations(self.authority)
+            self._thread.connection = HTTPSConnection(self.host, 6443, timeout=TIMEOUT_SECONDS, context=tls)
+            self.addCleanup(self._thread.connection.close)
+
+        connection: HTTPSConnection = self._thread.connection
+        # An idle connection becomes readable when the server closes it. The next request then connects again.
+        if connection.sock and select.select([connection.sock], [], [], 0)[0]:
+            connection.close()
+        return connection
+
     def _request(self, method: str, path: str, body: Manifest | None = None) -> bytes:
         content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
         headers = {"Authorization": f"Bearer {TOKEN}", "Content-Type": content_type}
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.load_verify_locations(self.authority)
-        with closing(HTTPSConnection(self.host, 6443, timeout=TIMEOUT_SECONDS, context=tls)) as connection:
+        connection = self._connection()
+        try:
             connection.request(method, path, json.dumps(body) if body else None, headers)
             response = connection.getresponse()
-            if response.status >= 300:
-                raise HTTPException(f"{method} {path}: {response.read().decode()}")
-            return response.read()
+            content = response.read()
+        except OSError, HTTPException:
+            connection.close()
+            raise
+        if response.status >= 300:
+            raise HTTPException(f"{method} {path}: {content.decode()}")
+        return content
 
     def enter_namespace(self, name: str) -> None:
         """Creates the namespace that `call` and `helm` use from now on."""
@@ -126,7 +152,7 @@ class ControlPlane(Site):
     def install_definitions(self) -> None:
         """Installs the operator's CRDs, without the operator."""
         path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
-        for definition in yaml.safe_load_all((ROOT / "charts/conclave-operator/files/crds.yaml").read_text()):
+        for definition in definitions():
             self.call("POST", path, definition)
         self.until("the CRDs are served", self._are_crds_served)
 

@@ -51,6 +51,7 @@ class Job(Member):
 class Operated(ControlPlane):
     member: Member | None = None
     member_uid = ""
+    last_report: tuple[str, Manifest] | None = None
     operator: Pod | None = None
     has_cluster = False
     start_time = ""
@@ -151,7 +152,9 @@ class Operated(ControlPlane):
             # The probe's time changes each second, so the operator does not idle for ten.
             "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": started, "lastProbeTime": now()}],
         }
-        self.call("PATCH", f"pods/{pod['metadata']['name']}/status", {"status": status})
+        if self.last_report != (pod["metadata"]["uid"], status):
+            self.call("PATCH", f"pods/{pod['metadata']['name']}/status", {"status": status})
+            self.last_report = (pod["metadata"]["uid"], status)
 
     def until_reported(self, path: str, text: str, condition_type: str = "Ready") -> None:
         """Waits until a condition has `text` in "STATUS REASON: MESSAGE"."""

@@ -28,7 +28,7 @@ TIMEOUT_SECONDS = 120
 def render(values: Manifest, chart: Path = ROOT / "charts/conclave", *flags: str) -> list[Manifest]:
     command = [os.environ["HELM"], "template", "shop", str(chart), "--namespace=shop", "--values=-", *flags]
     text = subprocess.check_output(command, input=json.dumps(values), text=True)
-    return [manifest for manifest in yaml.safe_load_all(text) if manifest]
+    return [manifest for manifest in yaml.load_all(text, yaml.CSafeLoader) if manifest]
 
 
 def required_values(chart: str) -> Manifest:
@@ -206,11 +206,15 @@ class Site(unittest.TestCase):
 
     def until(self, description: str, condition: Callable[[], object]) -> None:
         deadline = time.monotonic() + TIMEOUT_SECONDS
-        while not condition():
+        while True:
+            started = time.monotonic()
+            if condition():
+                return
             if time.monotonic() > deadline:
                 logs = [f"{log.name}:\n{log.read_text()[-2000:]}" for log in self.directory("logs").iterdir()]
                 self.fail("\n".join([f"timed out waiting until {description}", *logs]))
-            time.sleep(0.1)
+            # A condition that starts a program would otherwise keep a core busy.
+            time.sleep(0.1 + min(time.monotonic() - started, 0.2))
 
     def install(self, manifests: list[Manifest]) -> list[Pod]:
         """Stores the Secrets, and returns the Pods of the StatefulSet without starting them."""

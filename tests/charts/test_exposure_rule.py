@@ -3,9 +3,8 @@
 import copy
 from http.client import HTTPException
 
-import yaml
-from control_plane import ControlPlane
-from pods import ROOT, Manifest
+from control_plane import ControlPlane, definitions
+from pods import Manifest
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 CLUSTERS = "/apis/conclave.dev/v1alpha1/namespaces/default/conclaveclusters"
@@ -29,7 +28,7 @@ class Exposure(ControlPlane):
         return True
 
     def create_before_the_rule(self, services: dict[str, Manifest]) -> None:
-        current = next(yaml.safe_load_all((ROOT / "charts/conclave-operator/files/crds.yaml").read_text()))
+        current = definitions()[0]
         earlier = copy.deepcopy(current)
         del earlier["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["x-kubernetes-validations"]
         self.call("POST", DEFINITIONS, earlier)

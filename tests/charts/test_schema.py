@@ -8,13 +8,13 @@ import re
 import unittest
 from collections.abc import Iterator
 
-import yaml
+from control_plane import definitions
 from pods import ROOT, Manifest
 
 VALUES = json.loads((ROOT / "charts/conclave-cluster/values.schema.json").read_text())
 SPECS = {
     crd["spec"]["names"]["kind"]: crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]
-    for crd in yaml.safe_load_all((ROOT / "charts/conclave-operator/files/crds.yaml").read_text())
+    for crd in definitions()
 }
 # These values map a user's name to a field of its ConclaveUser.
 USER_FIELDS = {

@@ -159,8 +159,9 @@ pub fn retry_until_ok<T>(check: impl FnMut() -> Result<T>) -> Result<T> {
 pub fn retry_within<T>(timeout: Duration, mut check: impl FnMut() -> Result<T>) -> Result<T> {
     let end = Instant::now() + timeout;
     loop {
+        let started = Instant::now();
         match check() {
-            Err(_) if Instant::now() < end => thread::park_timeout(Duration::from_millis(10)),
+            Err(_) if Instant::now() < end => thread::park_timeout(crate::cluster::pause_after(started.elapsed())),
             outcome => return outcome,
         }
     }

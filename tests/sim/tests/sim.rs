@@ -8,36 +8,42 @@ use conclave_sim::{
 /// Simulated time per seed before faults stop.
 const RUN_MS: u64 = 60_000;
 
-/// Number of seeds that run twice to check determinism.
-const TWICE: u64 = 8;
+/// Limits the search for the cases that the first seeds miss.
+const MAX_SEEDS: u64 = 156;
 
 /// Runs `seeds` seeds, and more while a case is not covered: any change of the code changes which seeds reach the rare ones.
-fn run(seeds: u64, members: Option<usize>) -> Counts {
+/// The first `twice` seeds run twice, to check determinism.
+fn cover_all_cases(seeds: u64, twice: u64, members: Option<usize>) {
     let mut all = Counts::default();
-    for seed in 1..=3 * seeds {
+    for seed in 1..=MAX_SEEDS {
         if seed > seeds && all.missing(members == Some(1)).is_empty() {
             break;
         }
         let (counts, trace) = World::new(seed, members, false).run(RUN_MS);
-        if seed <= TWICE {
+        if seed <= twice {
             assert_eq!(World::new(seed, members, false).run(RUN_MS).1, trace, "seed {seed} is not deterministic");
         }
         all.add(&counts);
     }
     print!("{}", all.report());
-    all
+    assert_eq!(all.missing(members == Some(1)), Vec::<&str>::new(), "these seeds must cover every case");
 }
 
 #[test]
 fn single_member_seeds_pass_deterministically() {
-    let all = run(24, Some(1));
-    assert_eq!(all.missing(true), Vec::<&str>::new(), "these seeds must cover every case");
+    cover_all_cases(6, 2, Some(1));
 }
 
 #[test]
 fn cluster_seeds_pass_deterministically() {
-    let all = run(52, None);
-    assert_eq!(all.missing(false), Vec::<&str>::new(), "these seeds must cover every case");
+    cover_all_cases(12, 3, None);
+}
+
+#[test]
+#[ignore = "long: 76 seeds"]
+fn many_seeds_pass_deterministically() {
+    cover_all_cases(24, 8, Some(1));
+    cover_all_cases(52, 8, None);
 }
 
 /// All members lose power mid-batch, and of the unsynced data only the watermarks survive. A watermark covers only
@@ -190,33 +196,48 @@ fn members_compact_old_history_under_faults() {
     assert!(all.quota_compactions > 0 && all.quota_alarms_cleared > 0 && all.crashes > 0);
 }
 
-fn with_zookeeper(seeds: std::ops::Range<u64>) {
+/// Runs `seeds` seeds, and more until all of the `required` counts are above zero. The first two run twice.
+fn cover<const N: usize>(seeds: u64, options_of: fn(u64) -> Options, required: fn(&Counts) -> [u64; N]) {
     let mut all = Counts::default();
-    for seed in seeds {
+    for seed in 1..=seeds.max(10) {
+        println!("seed {seed}");
+        let run = || World::of(seed, options_of(seed), false).run(RUN_MS);
+        let (counts, trace) = run();
+        assert!(seed > 2 || run().1 == trace, "the run is not deterministic");
+        all.add(&counts);
+        if seed >= seeds && !required(&all).contains(&0) {
+            return;
+        }
+    }
+    panic!("the seeds miss a case:\n{}", all.report());
+}
+
+fn with_zookeeper(seeds: u64) {
+    let options_of = |seed: u64| {
         let drawn = World::new(seed, None, false).options();
         // Without drift, the clients also check when their sessions expire.
-        let options = Options { zookeeper: true, drift: drawn.drift && seed.is_multiple_of(3), clients: 2, ..drawn };
-        let (counts, trace) = World::of(seed, options, false).run(RUN_MS);
-        assert!(seed > 2 || World::of(seed, options, false).run(RUN_MS).1 == trace, "the run is not deterministic");
-        all.add(&counts);
-    }
-    print!("{}", all.report());
-    let Counts { zk_events, zk_events_missed, zk_writes_misordered, zk_sessions_resumed, zk_sessions_expired, .. } =
-        all;
-    assert!(
-        ![zk_events, zk_events_missed, zk_writes_misordered, zk_sessions_resumed, zk_sessions_expired].contains(&0)
-    );
+        Options { zookeeper: true, drift: drawn.drift && seed.is_multiple_of(3), clients: 2, ..drawn }
+    };
+    cover(seeds, options_of, |all| {
+        [
+            all.zk_events,
+            all.zk_events_missed,
+            all.zk_writes_misordered,
+            all.zk_sessions_resumed,
+            all.zk_sessions_expired,
+        ]
+    });
 }
 
 #[test]
 fn zookeeper_ordering_holds_under_faults() {
-    with_zookeeper(1..11);
+    with_zookeeper(3);
 }
 
 #[test]
-#[ignore = "long: 100 seeds"]
+#[ignore = "long: 110 seeds"]
 fn zookeeper_ordering_holds_in_many_seeds() {
-    with_zookeeper(11..111);
+    with_zookeeper(110);
 }
 
 fn with_lock_sessions(seeds: std::ops::Range<u64>) {
@@ -246,29 +267,22 @@ fn lock_sessions_hold_in_many_seeds() {
     with_lock_sessions(4..104);
 }
 
-fn with_recipes(seeds: std::ops::Range<u64>) {
-    let mut all = Counts::default();
-    for seed in seeds {
-        println!("seed {seed}");
-        let options = Options { recipes: true, drift: false, ..World::new(seed, None, false).options() };
-        let (counts, trace) = World::of(seed, options, false).run(RUN_MS);
-        assert!(seed > 2 || World::of(seed, options, false).run(RUN_MS).1 == trace, "the run is not deterministic");
-        all.add(&counts);
-    }
-    print!("{}", all.report());
-    let Counts { jobs_repeated, records_repeated, shards_gained, fenced, commits_recovered, times_run, .. } = all;
-    assert!(![jobs_repeated, records_repeated, shards_gained, fenced, commits_recovered, times_run].contains(&0));
+fn with_recipes(seeds: u64) {
+    let options_of = |seed: u64| Options { recipes: true, drift: false, ..World::new(seed, None, false).options() };
+    cover(seeds, options_of, |all| {
+        [all.jobs_repeated, all.records_repeated, all.shards_gained, all.fenced, all.commits_recovered, all.times_run]
+    });
 }
 
 #[test]
 fn recipes_hold_through_pauses_and_partitions() {
-    with_recipes(1..9);
+    with_recipes(1);
 }
 
 #[test]
-#[ignore = "long: 100 seeds"]
+#[ignore = "long: 108 seeds"]
 fn recipes_hold_in_many_seeds() {
-    with_recipes(9..109);
+    with_recipes(108);
 }
 
 fn in_situations(seeds: impl IntoIterator<Item = u64>) -> Counts {

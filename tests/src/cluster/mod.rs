@@ -38,6 +38,7 @@ use situation::Setting;
 
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_PAUSE: Duration = Duration::from_millis(200);
 /// How long a member that must exit may keep running.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -617,6 +618,7 @@ pub async fn eventually_within<T>(
     let (mut ticker, mut last) = (tokio::time::interval(POLL_INTERVAL), anyhow::anyhow!("no response"));
     loop {
         ticker.tick().await;
+        let started = Instant::now();
         match tokio::time::timeout_at(until, check()).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) if tokio::time::Instant::now() < until => last = error,
@@ -624,5 +626,12 @@ pub async fn eventually_within<T>(
             // The previous error is more useful than the timeout.
             Err(_) => return Err(last.context(format!("no {description}"))),
         }
+        ticker.reset_after(pause_after(started.elapsed()));
     }
+}
+
+/// Returns the pause after a failed check that took this long. Without it, a check that starts a program would keep a
+/// core busy.
+pub(crate) fn pause_after(check: Duration) -> Duration {
+    (2 * check).clamp(POLL_INTERVAL, MAX_POLL_PAUSE)
 }

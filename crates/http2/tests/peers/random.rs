@@ -80,7 +80,17 @@ async fn connection(mut random: ChaCha8Rng) {
 
 #[test]
 fn random_h2_requests_are_echoed() {
-    for seed in 0..200 {
+    connections(0..30);
+}
+
+#[test]
+#[ignore = "long: 170 seeds"]
+fn random_h2_requests_are_echoed_in_many_seeds() {
+    connections(30..200);
+}
+
+fn connections(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         println!("seed {seed}");
         run(connection(ChaCha8Rng::seed_from_u64(seed)));
     }
