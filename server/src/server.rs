@@ -67,6 +67,7 @@ use conclave_node::{
 };
 use conclave_state::version;
 use conclave_storage::failure::{self, Failure};
+use conclave_timeline::Journal;
 use tokio::{
     runtime,
     signal::unix::{Signal, SignalKind, signal},
@@ -95,6 +96,7 @@ use startup::{
     node_setup::{memory_budget, node_config},
     notify, recovering, root_user, start_log, start_mode,
     starting::Probes,
+    timeline::Feed,
     tls_setup::TlsSetup,
 };
 
@@ -241,6 +243,7 @@ struct Opened {
     probes: Probes,
     memory: conclave_state::memory::Budget,
     opening: Opening,
+    feed: Feed,
 }
 
 impl Opened {
@@ -286,7 +289,9 @@ impl Opened {
         config.mode = main_runtime.block_on(start_mode::choose(&config, tls_setup.as_ref()))?;
 
         let memory = memory_budget(&config);
-        let opening = Node::open(node_config(&config, &memory), &RocksDb)?;
+        let mut node_config = node_config(&config, &memory);
+        let feed = Feed::attach(&config, &mut node_config);
+        let opening = Node::open(node_config, &RocksDb)?;
         conversion::block_etcd_if_replacing_it(&config.data_dir)?;
         let tls_setup = match tls_setup {
             Some(tls_setup) => tls_setup,
@@ -297,7 +302,7 @@ impl Opened {
                 generated
             }
         };
-        Ok(Some(Self { config, bound, tls_setup, probes, memory, opening }))
+        Ok(Some(Self { config, bound, tls_setup, probes, memory, opening, feed }))
     }
 }
 
@@ -312,6 +317,7 @@ struct Server {
     stop_signals: StopSignals,
     peers: Peers,
     node: Node,
+    journal: Option<Arc<Journal>>,
     memory: conclave_state::memory::Budget,
     /// The receiving ends of `leader_lost` and `stopping`, which the services use to end their streams.
     signals: Signals,
@@ -324,7 +330,7 @@ impl Server {
     fn start(config: Config, main_runtime: MainRuntime) -> Result<Option<Self>, Failure> {
         let MainRuntime { runtime: main_runtime, mut stop_signals } = main_runtime;
         let Some(opened) = Opened::open(config, &main_runtime, &mut stop_signals)? else { return Ok(None) };
-        let Opened { config, bound, tls_setup, probes, memory, opening } = opened;
+        let Opened { config, bound, tls_setup, probes, memory, opening, feed } = opened;
 
         let mut sockets = bound.with_tls(&tls_setup);
         let certificates = tls_setup.certificates();
@@ -351,7 +357,9 @@ impl Server {
             return Ok(None);
         };
 
+        let identity = prepared.identity().clone();
         let node = prepared.start()?;
+        let journal = feed.start_journal(&config, &identity, &node, &main_runtime)?;
         let (leader_lost, lost) = watch::channel(false);
         let (stopping, stop) = watch::channel(false);
         let awaits_first_leader = Arc::new(AtomicBool::new(true));
@@ -365,6 +373,7 @@ impl Server {
             stop_signals,
             peers,
             node,
+            journal,
             memory,
             signals,
             leader_lost,
@@ -374,8 +383,9 @@ impl Server {
 
     /// Serves until a shutdown signal arrives.
     fn run(self) -> Result<(), Failure> {
+        let (signals, journal) = (self.signals.clone(), self.journal.clone());
         let services =
-            Services::new(&self.config, self.memory, self.signals.clone(), self.certificates, self.peers.pages())?;
+            Services::new(&self.config, self.memory, signals, self.certificates, self.peers.pages(), journal)?;
         let mut threads = Threads::new(&self.node, settings(&self.config), self.signals.stopping.clone());
         let clients = threads.start("api", services.for_clients())?;
         // Probes and peer HTTP requests get their own threads, so that client load cannot starve them.
@@ -437,6 +447,7 @@ impl Server {
         let departures = removed.is_none().then_some(self.signals.departures);
         let stopped =
             shut_down(self.main_runtime, self.node, self.peers, departures, self.stopping, joins, stop_signals);
+        self.journal.inspect(|journal| journal.stop());
         match removed {
             // A removed member stops gracefully too, but exits with an error code.
             Some(failure) => Err(failure),

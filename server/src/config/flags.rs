@@ -300,6 +300,9 @@ flags! {
             "Maximum size of the log kept for lagging followers. A follower that lags further receives a snapshot.";
         "log-segment-bytes" Number, "67108864", Works,
             "Size in bytes to which Raft log files grow. The log is truncated by whole files. A larger entry gets a larger file.";
+        "timeline-bytes" Number, "134217728", Works,
+            "Disk space for the timeline of locks and services, and for the times of revisions, from 1 MiB to 1 GiB. 0 turns \
+             them off. The oldest records are dropped first.";
         "scrub-interval" Duration, "24h", Works,
             "Interval between background checksum scans of the log and the store. 0 disables them.";
         "recovery-bytes-per-second" Number, "0", Works,

@@ -166,6 +166,8 @@ pub struct Config {
     pub http: HttpConfig,
     pub log: LogConfig,
     pub raft_log: RaftLogConfig,
+    /// 0 turns the timeline off.
+    pub timeline_bytes: u64,
     pub block_cache_bytes: usize,
     pub memtable_bytes: usize,
     /// `None` keeps all files of the store open.
@@ -393,6 +395,7 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         http: http(&values),
         log: logs::check(&values)?,
         raft_log: raft_log::check(&values)?,
+        timeline_bytes: timeline_bytes(&values)?,
         block_cache_bytes,
         memtable_bytes,
         max_open_files: open_files(&values)?,
@@ -635,6 +638,14 @@ fn store_memory(values: &Values<'_>) -> Result<(usize, usize), String> {
         ));
     }
     Ok((blocks, memtables))
+}
+
+/// A query reads all of the timeline's files, which limits their size.
+fn timeline_bytes(values: &Values<'_>) -> Result<u64, String> {
+    match values.number("timeline-bytes") {
+        bytes if bytes == 0 || (1 << 20..=1 << 30).contains(&bytes) => Ok(bytes),
+        bytes => Err(format!("--timeline-bytes[{bytes}] must be 0, or from 1 MiB to 1 GiB")),
+    }
 }
 
 fn request_bytes(values: &Values<'_>, messages: &mut Vec<DeferredLog>) -> Result<usize, String> {

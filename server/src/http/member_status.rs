@@ -13,11 +13,12 @@ use conclave_api::{LockKeyId, MemberProbe, ProbeError, Probed};
 use conclave_node::handle::Handle;
 use conclave_state::members::Member;
 use conclave_storage::types::{ClusterId, LeaseId, MemberId, Revision};
-use conclave_wire::conclave::admin::v1::{LockClient, LockClients, MemberSample};
+use conclave_timeline::Story;
+use conclave_wire::conclave::admin::v1::{LockClient, LockClients, MemberSample, TimelineRequest};
 use http::{Response, StatusCode};
 use prost::Message;
 
-use super::{Shared, metrics, not_found, plain, reply};
+use super::{Shared, metrics, not_found, plain, reply, timeline};
 
 pub(super) const PATH: &str = "/members/status";
 pub(super) const LOCK_CLIENTS_PATH: &str = "/members/lockclients";
@@ -102,6 +103,16 @@ impl MemberProbe for StatusProbe {
                 Ok(None) | Err(_) => Vec::new(),
             }
         })
+    }
+
+    fn timeline<'a>(
+        &'a self,
+        handle: &'a Handle,
+        member: &'a Member,
+        request: &'a TimelineRequest,
+    ) -> Pin<Box<dyn Future<Output = Option<Story>> + 'a>> {
+        let path = timeline::path_for(handle.status().cluster, member.id, request);
+        Box::pin(async move { self.get(member, &path).await.ok()? })
     }
 }
 

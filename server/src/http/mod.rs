@@ -7,6 +7,7 @@
 //!
 //! - `/members/hashkv`, for comparing the members' data;
 //! - `/members/status` and `/members/lockclients`, for the web console and the list of locks;
+//! - `/members/timeline`, which fills the gaps in another member's timeline;
 //! - `/members/probe`, where the leader asks for a *second opinion*: a service's health check, run from this member;
 //! - `/members/conversion`, for members that still have etcd's data.
 //!
@@ -28,6 +29,7 @@ mod pool_metrics;
 mod profile;
 mod second_opinion;
 mod starting;
+mod timeline;
 mod variables;
 
 #[cfg(test)]
@@ -85,6 +87,8 @@ pub struct Shared {
     /// Keeps the pages that are meant for members from other callers.
     pub peer_pages: Arc<PeerPages>,
     pub lock_clients: Arc<conclave_api::LockDirectory>,
+    /// `None` with `--timeline-bytes=0`.
+    pub journal: Option<Arc<conclave_timeline::Journal>>,
     pub health: Checks,
     pub hashing: HashLocks,
     /// The thread pools for long reads and password checks.
@@ -200,6 +204,7 @@ impl Http {
             pages::Kind::HashKv => self.hash_kv(query).await,
             pages::Kind::MemberStatus => member_status::serve(&self.handle, &self.shared, query),
             pages::Kind::LockClients => member_status::serve_lock_clients(&self.handle, &self.shared, query),
+            pages::Kind::Timeline => Box::pin(timeline::serve(&self.handle, &self.shared, &parts.headers, query)).await,
             pages::Kind::SecondOpinion => {
                 Box::pin(second_opinion::serve(&self.handle, &self.shared.registry, query)).await
             }

@@ -3,7 +3,7 @@
 //! Routing uses only this table, so no endpoint is exposed by accident. `docs/etcd-compatibility.md` has a row for each
 //! (`tests::every_page_is_documented`).
 
-use super::{EndpointSet, health::Selection, member_status, profile};
+use super::{EndpointSet, health::Selection, member_status, profile, timeline};
 
 /// An endpoint's access rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +31,8 @@ pub(super) enum Kind {
     /// This and `LockClients` supply another member's web console.
     MemberStatus,
     LockClients,
+    /// Completes another member's timeline.
+    Timeline,
     /// Repeats a service's health check for the leader.
     SecondOpinion,
     /// This member's part in a conversion from etcd.
@@ -56,7 +58,7 @@ impl Page {
 
 const CLIENT_AND_METRICS: &[EndpointSet] = &[EndpointSet::Client, EndpointSet::Metrics];
 
-pub(super) const PAGES: [Page; 13] = [
+pub(super) const PAGES: [Page; 14] = [
     page(Kind::Version, "/version", &[EndpointSet::Client, EndpointSet::Metrics, EndpointSet::Peer]),
     page(Kind::Health, "/health", CLIENT_AND_METRICS),
     page(Kind::Probe, "/livez", CLIENT_AND_METRICS),
@@ -67,6 +69,7 @@ pub(super) const PAGES: [Page; 13] = [
     members_page(Kind::HashKv, "/members/hashkv"),
     members_page(Kind::MemberStatus, member_status::PATH),
     members_page(Kind::LockClients, member_status::LOCK_CLIENTS_PATH),
+    members_page(Kind::Timeline, timeline::PATH),
     members_page(Kind::SecondOpinion, super::second_opinion::PATH),
     // Its callers still have etcd's data, and cannot prove themselves. It holds only IDs and log positions.
     page(Kind::Conversion, crate::peer::announcement::PATH, &[EndpointSet::Peer]),

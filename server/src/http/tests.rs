@@ -47,6 +47,7 @@ fn on_a_member(test: impl AsyncFnOnce(&Http)) {
             compacts_history: true,
             peer_pages: Arc::new(crate::peer::PeerPages::in_test()),
             lock_clients: Arc::default(),
+            journal: None,
             health: Checks::default(),
             hashing: Default::default(),
             pools: Vec::new(),

@@ -49,6 +49,14 @@ impl PeerPages {
         let (member, pass) = read_pass(headers).unwrap_or((MemberId(0), Bytes::new()));
         self.guard.check(&SocketChallenger(&self.tls), member, &pass).await != Verdict::Refused
     }
+
+    /// Returns whether a request with these headers is proven to come from a member, whether or not the guard is on.
+    pub(crate) async fn is_from_member(&self, headers: &HeaderMap) -> bool {
+        let (member, pass) = read_pass(headers).unwrap_or((MemberId(0), Bytes::new()));
+        let challenger = SocketChallenger(&self.tls);
+        self.guard.check(&challenger, member, &pass).await == Verdict::Proven
+            || self.guard.confirm(&challenger, member, &pass).await
+    }
 }
 
 fn read_pass(headers: &HeaderMap) -> Option<(MemberId, Bytes)> {

@@ -16,7 +16,10 @@ use bytes::Bytes;
 use conclave_api::{Method, Shape, Status, ok_trailers};
 use conclave_http2::Cancelled;
 use conclave_state::error::Code;
-use conclave_wire::{conclave::v1, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
+use conclave_wire::{
+    conclave::{admin::v1 as admin, v1},
+    etcdserverpb as pb, v3electionpb as election, v3lockpb as lock,
+};
 use futures::{StreamExt, stream};
 use http::{Request, Response};
 use http_body::Frame;
@@ -64,6 +67,8 @@ fn is_cluster_wide(method: Method) -> bool {
                 | Method::AdminArchive
                 | Method::AdminLog
                 | Method::InspectOverview
+                | Method::InspectRevisionTimes
+                | Method::InspectRevisionAt
         )
 }
 
@@ -131,8 +136,21 @@ fn rewrites(method: Method, max_request_bytes: u64) -> Option<(Rewrite, Rewrite)
             rewrite(|namespace, request: &mut election::LeaderRequest| namespace.prefix_name(&mut request.name)),
             rewrite(|namespace, response: &mut election::LeaderResponse| namespace.strip_all(&mut response.kv)),
         ),
+        Method::InspectTimeline => timeline_rewrites(),
         _ => return None,
     })
+}
+
+fn timeline_rewrites() -> (Rewrite, Rewrite) {
+    (
+        rewrite(|namespace, request: &mut admin::TimelineRequest| {
+            namespace.prefix_key(&mut request.name);
+            request.only_stored_keys = true;
+        }),
+        rewrite(|namespace, response: &mut admin::TimelineResponse| {
+            response.spans.iter_mut().for_each(|span| namespace.strip(&mut span.key));
+        }),
+    )
 }
 
 impl Proxy {

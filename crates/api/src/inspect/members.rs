@@ -10,7 +10,8 @@ use conclave_diagnosis::ProbeError;
 use conclave_node::handle::Handle;
 use conclave_state::members::{self, Member};
 use conclave_storage::types::MemberId;
-use conclave_wire::conclave::admin::v1::{LockClient, MemberSample};
+use conclave_timeline::Story;
+use conclave_wire::conclave::admin::v1::{LockClient, MemberSample, TimelineRequest};
 use futures::future::join_all;
 use tokio::{sync::Mutex, time::timeout};
 
@@ -34,6 +35,14 @@ pub trait MemberProbe: Send + Sync {
         member: &'a Member,
         keys: &'a [LockKeyId],
     ) -> Pin<Box<dyn Future<Output = Vec<LockClient>> + 'a>>;
+
+    /// Asks another member for its records of a name. Returns `None` if it does not tell.
+    fn timeline<'a>(
+        &'a self,
+        handle: &'a Handle,
+        member: &'a Member,
+        request: &'a TimelineRequest,
+    ) -> Pin<Box<dyn Future<Output = Option<Story>> + 'a>>;
 }
 
 #[derive(Default)]

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - No method needs a quorum. Data that only the leader or another member has is left out if it does not arrive in time.
-//! - A call examines a bounded number of keys, on a reader thread, and returns a cursor for the rest.
+//! - A call examines a bounded number of keys, on a reader thread. A list returns a cursor for the rest.
 //! - Lists, counts and cursors contain only keys that the caller may read ([`Scope`]).
 
 pub(crate) mod activity;
@@ -17,6 +17,7 @@ pub(crate) mod lock_clients;
 pub(crate) mod locks;
 pub(crate) mod members;
 pub(crate) mod overview;
+pub(crate) mod timeline;
 
 use std::sync::Arc;
 
@@ -27,7 +28,8 @@ use conclave_state::{
     mvcc::{KeyRange, ReadView},
     state::{self, Request},
 };
-use conclave_wire::etcdserverpb::ResponseHeader;
+use conclave_timeline::Journal;
+use conclave_wire::{conclave::raft::v1::Caller, etcdserverpb::ResponseHeader};
 
 use self::{
     backups::Backups,
@@ -45,18 +47,21 @@ pub struct Inspector {
     samples: Samples,
     pub(crate) backups: Backups,
     pub(crate) lock_clients: Arc<LockDirectory>,
+    /// `None` with `--timeline-bytes=0`.
+    journal: Option<Arc<Journal>>,
 }
 
 impl Inspector {
     #[must_use]
-    pub fn new(probe: Box<dyn MemberProbe>, lock_clients: Arc<LockDirectory>) -> Self {
-        Self { samples: Samples::new(probe), lock_clients, ..Self::default() }
+    pub fn new(probe: Box<dyn MemberProbe>, lock_clients: Arc<LockDirectory>, journal: Option<Arc<Journal>>) -> Self {
+        Self { samples: Samples::new(probe), lock_clients, journal, ..Self::default() }
     }
 }
 
 /// A view of the store, and the part of it that the caller may read.
 struct Scope {
     store: Arc<ReadView>,
+    caller: Option<Caller>,
     readable: PermittedRanges,
     header: Option<ResponseHeader>,
 }
@@ -64,13 +69,17 @@ struct Scope {
 impl Scope {
     async fn of(api: &Api, metadata: &Metadata) -> Result<Self, Error> {
         api.permit(metadata, &Request::AnyUser).await?;
-        // `permit` has rate-limited and audited the call, but may have used another view. Authorize again, so that the
-        // permissions and the listed keys come from the same view.
+        Self::in_current_view(api, metadata)
+    }
+
+    /// `permit` must have rate-limited and audited the call, but may have used another view. This authorizes again, so
+    /// that the permissions and the listed keys come from the same view.
+    fn in_current_view(api: &Api, metadata: &Metadata) -> Result<Self, Error> {
         let store = api.handle.read_view();
         let caller = api.authorize_in_view(&store, metadata, &Request::AnyUser)?;
         let readable = state::readable_ranges(&store.view, caller.as_ref())?;
         let header = Some(api.header(store.position.revision, api.handle.status().term));
-        Ok(Self { store, readable, header })
+        Ok(Self { store, caller, readable, header })
     }
 
     /// Returns the readable ranges of keys that have `prefix` and are at or above `from`.

@@ -156,6 +156,10 @@ methods! {
         InspectListLeases = "ListLeases" Unary,
         InspectListLocks = "ListLocks" Unary,
         InspectActivity = "Activity" Unary,
+        InspectTimeline = "Timeline" Unary,
+        InspectListTimelines = "ListTimelines" Unary,
+        InspectRevisionTimes = "RevisionTimes" Unary,
+        InspectRevisionAt = "RevisionAt" Unary,
     }
     "etcdserverpb.Auth" {
         Authenticate = "Authenticate" Unary,

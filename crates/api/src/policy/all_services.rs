@@ -64,7 +64,7 @@ fn is_of_nodes(prefix: &[u8]) -> bool {
 }
 
 /// Authorizes a registry method's access to a service's prefix. A Consul rule for `node` allows it too.
-pub(super) fn authorize(
+pub(crate) fn authorize(
     view: &ReadView,
     caller: Option<&Caller>,
     request: &Request<'_>,

@@ -70,6 +70,7 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | LeaseLeases | Alarm | UserGet | RoleGet | InspectOverview | InspectListKeys | InspectListLeases
         | InspectListLocks | WatchMany | PutNumbered | LockAcquire | LockRelease | Lock | Unlock | Campaign
         | Proclaim | Leader | Observe | Resign | LockSession | InspectListDeletions => Requirement::ByMessage,
+        InspectTimeline | InspectListTimelines | InspectRevisionTimes | InspectRevisionAt => Requirement::ByMessage,
         RegistryRegister
         | RegistryDeregister
         | RegistrySetCheck

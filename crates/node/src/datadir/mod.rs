@@ -10,6 +10,7 @@
 //! DATA/log/        the Raft log, or a link to it under `--wal-dir` (`log_link`)
 //! DATA/kv/         the store
 //! DATA/archive/    a snapshot that is being received (`Staging`)
+//! DATA/timeline/   the journal of locks, instances and times (`conclave-timeline`)
 //! DATA/ballast     reserved disk space (`maintenance::space`)
 //! DATA/proxy       keeps etcd from starting here (`etcd`)
 //! DATA/fixtures/   certificates generated for `--auto-tls` and `--peer-auto-tls`, at the same path as in etcd

@@ -20,6 +20,7 @@ use conclave_node::{
 };
 use conclave_registry::Registry;
 use conclave_state::memory::Budget;
+use conclave_timeline::Journal;
 
 use super::{routing::Service, worker::MakeService};
 use crate::{
@@ -109,6 +110,7 @@ impl Services {
         signals: Signals,
         certificates: Arc<Certificates>,
         peer_pages: &Arc<crate::peer::PeerPages>,
+        journal: Option<Arc<Journal>>,
     ) -> Result<Self, String> {
         let new_call_metrics = || Arc::new(Calls::new(Method::ALL.len()).timed(config.http.extensive_metrics));
         let calls: Vec<_> = (0..crate::server::api_threads(config)).map(|_| new_call_metrics()).collect();
@@ -133,6 +135,7 @@ impl Services {
             compacts_history: config.compaction.is_automatic(config.quota_bytes),
             peer_pages: Arc::clone(peer_pages),
             lock_clients: Arc::default(),
+            journal,
             health: Checks::default(),
             hashing: Default::default(),
             pools: vec![Arc::clone(&readers), passwords.pool()],
@@ -163,7 +166,7 @@ impl Services {
             traces,
             signals,
             busy: Busy::new(config.gates.stop_on_defragment),
-            inspector: Arc::new(Inspector::new(probe, Arc::clone(&http.lock_clients))),
+            inspector: Arc::new(Inspector::new(probe, Arc::clone(&http.lock_clients), http.journal.clone())),
             waiter_permits: waiter_permits(),
             queue_watchers: Arc::default(),
             registry: Arc::clone(&http.registry),

@@ -12,4 +12,5 @@ pub(super) mod root_user;
 pub(super) mod start_log;
 pub(super) mod start_mode;
 pub(super) mod starting;
+pub(super) mod timeline;
 pub(super) mod tls_setup;

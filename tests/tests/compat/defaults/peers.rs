@@ -109,7 +109,7 @@ fn call_as_outsider(cluster: &Cluster, n: usize) -> Result<(TcpStream, pb::Refus
 
 fn check_refuses_outsiders(cluster: &Cluster, n: usize) -> Result<()> {
     ensure!(call_as_outsider(cluster, n)?.1 == pb::Refusal::Unproven);
-    for page in ["hashkv?revision=1", "hashkv?verify", "status", "lockclients", "probe"] {
+    for page in ["hashkv?revision=1", "hashkv?verify", "status", "lockclients", "timeline", "probe"] {
         let (status, body) = http1::get(cluster.members[n].peer, &format!("/members/{page}"))?;
         ensure!(status == 403, "{page}: {status} {body}");
     }

@@ -418,6 +418,16 @@ fn inspection_and_znodes() -> Vec<Call> {
         call(Method::InspectListDeletions, Requirement::Listing),
         call(Method::InspectListLeases, Requirement::Listing),
         call(Method::InspectListLocks, Requirement::Listing),
+        call(Method::InspectListTimelines, Requirement::Listing),
+        call(Method::InspectRevisionTimes, Requirement::Listing),
+        call(Method::InspectRevisionAt, Requirement::Listing),
+        Call::new(
+            "InspectTimeline".to_owned(),
+            Method::InspectTimeline,
+            &admin::TimelineRequest { name: Bytes::from_static(b"k"), ..Default::default() },
+            // A reader of only the key `k` is not told that the lock `k` has no records.
+            Requirement::Keys(vec![need(Read, b"k/", b"k0")]),
+        ),
         call(Method::InspectActivity, Requirement::Root),
         call(Method::AdminZnodes, Requirement::Root),
         Call { then: Some(bad_path), ..call(Method::AdminEditZnode, Requirement::Root) },

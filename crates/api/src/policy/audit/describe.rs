@@ -113,6 +113,10 @@ pub(crate) fn is_read(method: Method, message: &Bytes) -> bool {
                 | Method::InspectListLeases
                 | Method::InspectListLocks
                 | Method::InspectActivity
+                | Method::InspectTimeline
+                | Method::InspectListTimelines
+                | Method::InspectRevisionTimes
+                | Method::InspectRevisionAt
                 | Method::Leader
                 | Method::Observe
         ),
@@ -137,6 +141,7 @@ fn fields(method: Method, body: Bytes) -> Result<Fields, Status> {
         }
         Method::AdminEditZnode => znode_edit_fields(codec::decode(body)?),
         Method::InspectListLocks => pick!(body, admin::ListLocksRequest, "prefix" Name prefix),
+        Method::InspectTimeline => pick!(body, admin::TimelineRequest, "name" Name name),
         Method::InspectListLeases => pick!(body, admin::ListLeasesRequest, "lease" Lease id),
         Method::LeaseGrant => pick!(body, pb::LeaseGrantRequest, "lease" Lease id, "ttl" Number ttl),
         Method::LeaseRevoke => pick!(body, pb::LeaseRevokeRequest, "lease" Lease id),
