@@ -10,6 +10,7 @@
 //! | `input`, `print`, `failure` | Line-oriented input; the five output formats; error messages and exit codes |
 //! | `server_error` | Tells which error a server returned |
 //! | `pages`, `load` | Long reads; the load of `bench` and `check` |
+//! | `moments` | The times of revisions, and the revision of a time |
 //! | `recipe_keys`, `older_etcd` | Recognize the keys of recipes; warn about data from an older etcd |
 //! | `holding` | Holds a lock, and stops the user's program before it can pass on |
 //! | `zookeeper` | Reads ZooKeeper's data and configuration |
@@ -27,6 +28,7 @@ mod holding;
 mod input;
 mod invocation;
 mod load;
+mod moments;
 mod older_etcd;
 mod pages;
 mod print;

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use chrono::{DateTime, Utc};
 use clap::{Args, Subcommand};
 
-use super::{NewMember, value};
+use super::{NewMember, time, value};
 
 /// `backup …`
 #[derive(Clone, Debug, Subcommand)]
@@ -171,10 +171,6 @@ pub(crate) struct RestoreTarget {
 
 fn cluster_id(text: &str) -> Result<String, &'static str> {
     u64::from_str_radix(text, 16).map(|id| format!("{id:016x}")).map_err(|_| "expected up to 16 hexadecimal digits")
-}
-
-fn time(text: &str) -> Result<DateTime<Utc>, &'static str> {
-    text.parse().map_err(|_| "expected a time with a zone, such as 2026-12-24T17:29:59Z or 2026-12-24T18:29:59.5+01:00")
 }
 
 #[derive(Clone, Debug, Args)]

@@ -61,11 +61,12 @@ pub(crate) struct History {
 Examples:
   conclavectl diff 17                          changes since revision 17
   conclavectl diff 17 20 --prefix=/app/
+  conclavectl diff 03:00 03:15                 changes between two times; 90m means 90 minutes ago
   conclavectl diff 17 --keys-only              + added, - removed, ~ changed
   conclavectl revert --prefix=/app/ --rev=17   undo those changes, after a preview")]
 pub(crate) struct Diff {
-    /// The older revision, and the newer one if it is not now
-    #[arg(value_name = "REVISION [REVISION]")]
+    /// The older revision or time, and the newer one if it is not now
+    #[arg(value_name = "FROM [TO]")]
     pub(crate) args: Vec<String>,
     /// Only keys with this prefix
     #[arg(long, default_value = "")]

@@ -2,10 +2,11 @@
 
 use std::{ffi::OsString, time::Duration};
 
+use chrono::{DateTime, Utc};
 use clap::{Args, builder::Resettable};
 use conclave_net::url::Url;
 
-use super::{CheckTarget, Probing, Supervision, probe, value};
+use super::{CheckTarget, Probing, Supervision, probe, time, value};
 
 /// `lock`
 #[derive(Clone, Debug, Args)]
@@ -79,11 +80,36 @@ pub(super) fn http_url(text: &str) -> Result<Url, &'static str> {
 Examples:
   conclavectl locks                            all locks, each with its first holder
   conclavectl locks deploy                     the first 50 holders and waiters of one lock
+  conclavectl timeline deploy                  its earlier holders
 
 Host, process, user and time are known for connected Conclave clients. Others show only their lease.")]
 pub(crate) struct Locks {
     /// The lock or election whose queue to show
     pub(crate) name: Option<OsString>,
+}
+
+/// `timeline`
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:
+  conclavectl timeline scheduler --since=12h   each holder: start, end, host, process, token, and the cause of its end
+  conclavectl timeline scheduler --at=03:12    who held it then
+  conclavectl timeline payments -w json        the instances of a service
+
+A TIME is 03:12 (the latest past one), \"2027-01-08 03:12\", 2027-01-08T03:12:00Z, or a duration ago such as 90m or 2d.
+Times without a zone are in this machine's, which TZ overrides.")]
+pub(crate) struct Timeline {
+    /// A lock, an election, a service, or a key that Consul's clients lock
+    pub(crate) name: OsString,
+    /// Leave out the holders and instances that ended before this time
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    pub(crate) since: Option<DateTime<Utc>>,
+    /// Show only the holders or instances at this time
+    #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "since")]
+    pub(crate) at: Option<DateTime<Utc>>,
+    /// Maximum number of holders or instances, up to 1000; the latest are shown
+    #[arg(long, default_value = "100", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub(crate) limit: u32,
 }
 
 /// `elect`

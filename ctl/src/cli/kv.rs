@@ -2,9 +2,10 @@
 
 use std::ffi::OsString;
 
+use chrono::{DateTime, Utc};
 use clap::{Args, Parser, Subcommand};
 
-use super::value;
+use super::{time, value};
 
 /// `get`
 #[derive(Clone, Debug, Args)]
@@ -14,6 +15,7 @@ Examples:
   conclavectl get /app/ --prefix --keys-only   the keys under /app/
   conclavectl get a m                          from a up to, not including, m
   conclavectl get greeting --rev=17            an earlier value
+  conclavectl get /app/ --prefix --at=03:12    the keys as they were at 03:12
   conclavectl get '' --prefix --count-only -w fields")]
 pub(crate) struct Get {
     /// KEY, and optionally where a range ends (exclusive)
@@ -40,6 +42,9 @@ pub(crate) struct Get {
     /// Read at this revision; 0 for the latest
     #[arg(long, default_value = "0", value_parser = value::int64)]
     pub(crate) rev: i64,
+    /// Read at this time, such as 03:12, "2027-01-08 03:12", 2027-01-08T03:12:00Z, or 90m for 90 minutes ago
+    #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "rev")]
+    pub(crate) at: Option<DateTime<Utc>>,
     /// Print keys only
     #[arg(long)]
     pub(crate) keys_only: bool,

@@ -17,6 +17,7 @@
 //! - An environment variable applies only if its flag is absent. Unlike in etcdctl, both may be set
 //!   (`parse::tests::environment_variables_set_flags`).
 
+mod time;
 mod value;
 
 mod globals;
@@ -59,7 +60,7 @@ pub(crate) use cluster::{
     Alarm, Cluster, Debug, Defrag, Downgrade, EndpointArgs, EndpointCommand, Member, MoveLeader, NewMember, Recover,
     Restore, Snapshot, Upgrade,
 };
-pub(crate) use concurrency::{Elect, Lock, Locks};
+pub(crate) use concurrency::{Elect, Lock, Locks, Timeline};
 pub(crate) use context::Context;
 pub(crate) use conversion::{Conversion, EtcdDirs};
 pub(crate) use follow::Follow;
@@ -74,6 +75,7 @@ pub(crate) use program::Supervision;
 pub(crate) use quota::{Quota, QuotaLimits};
 pub(crate) use revert::Revert;
 pub(crate) use service::{CheckStatus, InstanceName, Service, ServiceInstance};
+pub(crate) use time::time;
 pub(crate) use users::{Auth, Role, Span as RoleSpan, User};
 pub(crate) use value::{int64_in, uint64_in};
 
@@ -113,7 +115,7 @@ pub(crate) enum Command {
     Tree(Tree),
     /// Show the past values of a key, or the revisions that wrote under a prefix
     History(History),
-    /// Show the changes between two revisions
+    /// Show the changes between two revisions or times
     Diff(Diff),
     /// Undo a mistake: return a key or a prefix to an earlier state
     Revert(Box<Revert>),
@@ -139,6 +141,8 @@ pub(crate) enum Command {
     Lock(Lock),
     /// Show the holders and waiters of locks and elections
     Locks(Locks),
+    /// Show the past holders of a lock or instances of a service, and why each one ended
+    Timeline(Timeline),
     /// Campaign in an election, or follow its leader
     Elect(Elect),
     /// Register and find service instances

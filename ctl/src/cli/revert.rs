@@ -15,6 +15,7 @@ Examples:
   conclavectl revert --prefix=/app/ --undo=112             show what would change
   conclavectl revert --prefix=/app/ --undo=112..115 --yes  undo these revisions, and keep later writes
   conclavectl revert --prefix=/app/ --rev=100 --yes        undo everything after a revision
+  conclavectl revert --prefix=/app/ --to-time=03:12        show how to undo everything after a time
   conclavectl revert /app/motd --snapshot=monday.db --yes
   conclavectl revert --prefix=/app/ --from=s3://bucket/prod --to-time=2026-12-24T17:29:59Z --only-deleted --yes
 
@@ -24,7 +25,10 @@ Before its first write, it saves the values that it needs in a private file, and
 That file, and a restored backup or snapshot, go to the first usable one of $TMPDIR, /var/tmp, /tmp, the working
 directory and /dev/shm. The file is removed once the revert has succeeded.")]
 #[command(mut_arg("snapshot", |flag| flag.help("Use this snapshot file; with --from, it is a file in that location")))]
-#[command(mut_arg("to_time", |flag| flag.help("Use the last stored state up to this time, such as 2026-12-24T17:29:59Z")))]
+#[command(mut_arg("to_time", |flag| flag.help(
+    "Return to this time, such as 03:12, 2026-12-24T17:29:59Z, or 90m for 90 minutes ago; with --from, to the last \
+     stored state up to it"
+)))]
 #[command(mut_arg("cluster_id", |flag| flag.help("Use a backup of this cluster instead of the connected one")))]
 pub(crate) struct Revert {
     #[arg(value_name = "KEY")]

@@ -14,14 +14,19 @@ use crate::{
     client::{Client, Deadline, Fault, Repeat, rpc},
     failure::{Failure, code},
     invocation::Invocation,
+    moments::{Disagreement, revision_at},
     print::{Format, Printable},
 };
 
 pub(super) async fn run(globals: &Globals, args: Get) -> Result<(), Failure> {
-    let Get { stream, count_only, print_value_only: values_only, .. } = args;
-    let request = request(args)?;
+    let Get { stream, count_only, print_value_only: values_only, at, .. } = args;
+    let mut request = request(args)?;
     let mut invocation = Invocation::new(globals)?;
     let mut client = invocation.client();
+    if let Some(time) = at {
+        request.revision = revision_at(&mut client, time, Disagreement::UseOlder).await?;
+    }
+
     let deadline = client.deadline();
     let sent = if stream {
         streamed(&mut client, deadline, request).await

@@ -36,6 +36,7 @@ mod locks;
 mod recipes;
 mod role;
 mod service;
+mod timeline;
 mod user;
 mod zookeeper;
 
@@ -101,6 +102,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Lease(command) => lease::run(globals, command).await,
         Command::Lock(args) => lock::run(globals, args).await,
         Command::Locks(args) => locks::run(globals, args).await,
+        Command::Timeline(args) => timeline::run(globals, args).await,
         Command::Elect(args) => elect::run(globals, args).await,
         Command::Quota(command) => quota::run(globals, command).await,
         Command::Service(command) => service::run(globals, command).await,

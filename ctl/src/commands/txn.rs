@@ -91,6 +91,9 @@ fn operation(line: &[u8]) -> Result<pb::RequestOp, Failure> {
     }
     let parsed: TxnLine = read_line(&words).map_err(|_| invalid(format!("invalid txn request: {text}")))?;
     let request = match parsed.request {
+        TxnRequest::Get(args) if args.at.is_some() => {
+            return Err(invalid(format!("a transaction takes --rev, but not --at: {text}")));
+        }
         TxnRequest::Get(args) => Request::RequestRange(get::request(args)?),
         // The standard input holds the transaction, and so no value.
         TxnRequest::Put(args) => Request::RequestPut(put::request(args, || Ok(Vec::new()))?),

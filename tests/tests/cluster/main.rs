@@ -37,5 +37,6 @@ mod skip_entry;
 mod storage_quota;
 mod takeover;
 mod testing_guide;
+mod timeline;
 mod tls_members;
 mod write_turns;

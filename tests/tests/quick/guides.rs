@@ -117,6 +117,12 @@ fn authentication_guide_prints_the_documented_output() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs dig"]
+fn the_timeline_page_prints_the_documented_output() -> Result<()> {
+    check_on_one_member("docs/timeline.md")
+}
+
+#[test]
 #[ignore = "needs OpenSSL"]
 fn three_machine_guide_builds_a_tls_cluster() -> Result<()> {
     let mut page = fs::read_to_string(root().join("docs/operations/three-machines.md"))?;

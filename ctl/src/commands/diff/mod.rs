@@ -1,4 +1,4 @@
-//! `diff`: shows the changes between two revisions.
+//! `diff`: shows the changes between two revisions, each given by its number or by a time.
 //!
 //! It merges listings of both revisions, and prints them in *windows* of about a page. While few keys differ, the
 //! listings have no values, and those of the changed keys are looked up together. Where that would cost more than it
@@ -9,6 +9,7 @@ mod style;
 
 use std::collections::VecDeque;
 
+use chrono::{DateTime, Utc};
 use conclave_wire::mvccpb::KeyValue;
 
 pub(super) use self::{
@@ -17,18 +18,20 @@ pub(super) use self::{
 };
 use crate::{
     arguments::Span,
-    cli::{Diff, Globals, int64_in},
+    cli::{Diff, Globals, int64_in, time},
+    client::Client,
     failure::Failure,
     invocation::Invocation,
+    moments::{Disagreement, revision_at},
     pages::{Lookups, MAX_PAGE_KEYS, PAGE_BYTES, Pages},
-    print::Progress,
+    print::{Progress, quote},
 };
 
 /// Looking up a key costs about as much as listing this many more bytes.
 const LOOKUP_BYTES: usize = 4 << 10;
 
 pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
-    let (old, new) = revisions(&args.args)?;
+    let (old, new) = points(&args.args)?;
     let invocation = Invocation::new(globals)?;
     let style = Style::new(&invocation, args.keys_only)?;
 
@@ -36,6 +39,7 @@ pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
     let mut client = invocation.client();
     client.connected(client.deadline()).await?;
     let span = Span::Prefix.range(args.prefix, None)?;
+    let (old, new) = (old.revision(&mut client).await?, new.revision(&mut client).await?);
     let side = |revision| Pages::new(client.clone(), span.clone(), revision, /* keys_only */ true);
     let mut sides = Sides::new(side(old), side(new)).await?;
 
@@ -57,17 +61,39 @@ pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
     }
 }
 
-/// Returns the old and the new revision. The new one defaults to 0, which means the current revision.
-fn revisions(words: &[String]) -> Result<(i64, i64), Failure> {
-    let revision = |text: &String| match int64_in(text, 10) {
-        Ok(revision) if revision > 0 => Ok(revision),
-        Ok(_) => Err(Failure::bad_args("revisions begin with 1")),
-        Err(reason) => Err(Failure::bad_args(format!("bad revision ({reason})"))),
-    };
+/// One of the two states to compare.
+#[derive(Debug, PartialEq, Eq)]
+enum Point {
+    /// 0 means the current revision.
+    Revision(i64),
+    Time(DateTime<Utc>),
+}
+
+impl Point {
+    fn parse(text: &str) -> Result<Self, Failure> {
+        match int64_in(text, 10) {
+            Ok(revision) if revision > 0 => Ok(Self::Revision(revision)),
+            Ok(_) => Err(Failure::bad_args("revisions begin with 1")),
+            Err(_) => time(text).map(Self::Time).map_err(|reason| {
+                Failure::bad_args(format!("{} is not a revision or a time: {reason}", quote(text.as_bytes())))
+            }),
+        }
+    }
+
+    async fn revision(self, client: &mut Client) -> Result<i64, Failure> {
+        match self {
+            Self::Revision(revision) => Ok(revision),
+            Self::Time(time) => revision_at(client, time, Disagreement::UseOlder).await,
+        }
+    }
+}
+
+/// Returns the old and the new point.
+fn points(words: &[String]) -> Result<(Point, Point), Failure> {
     match words {
-        [old] => Ok((revision(old)?, 0)),
-        [old, new] => Ok((revision(old)?, revision(new)?)),
-        _ => Err(Failure::bad_args("diff takes one revision, to compare with now, or two")),
+        [old] => Ok((Point::parse(old)?, Point::Revision(0))),
+        [old, new] => Ok((Point::parse(old)?, Point::parse(new)?)),
+        _ => Err(Failure::bad_args("diff takes one revision or time, to compare with now, or two")),
     }
 }
 
@@ -163,10 +189,10 @@ mod tests {
     #[test]
     fn the_second_revision_defaults_to_current() {
         let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        assert_eq!(revisions(&words("7")).unwrap(), (7, 0));
-        assert_eq!(revisions(&words("7 9")).unwrap(), (7, 9));
+        assert_eq!(points(&words("7")).unwrap(), (Point::Revision(7), Point::Revision(0)));
+        assert_eq!(points(&words("7 9")).unwrap(), (Point::Revision(7), Point::Revision(9)));
         for line in ["0", "x", "7 0", "1 2 3"] {
-            assert!(revisions(&words(line)).is_err(), "{line}");
+            assert!(points(&words(line)).is_err(), "{line}");
         }
     }
 }

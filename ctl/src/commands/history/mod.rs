@@ -9,15 +9,16 @@
 mod prefix;
 mod replay;
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, mem};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use conclave_wire::{
+    conclave::admin::v1::Moment,
     etcdserverpb::{self as pb, kv_client::KvClient},
     mvccpb::{KeyValue, event::EventType},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 pub(super) use self::replay::replay;
 use crate::{
@@ -26,6 +27,7 @@ use crate::{
     client::{Client, Fault, Repeat, rpc},
     failure::Failure,
     invocation::Invocation,
+    moments::{self, both_times, local},
     pages::allow_long_reads,
     print::{Format, Paint, Palette, display, emit, humanize},
     server_error::{Kind, ServerError},
@@ -33,6 +35,8 @@ use crate::{
 
 /// Maximum bytes of a value in text output.
 const MAX_DISPLAY_BYTES: usize = 100;
+/// How many versions wait in memory, so that one call reads all their times.
+const BATCH_ENTRIES: usize = 32;
 
 pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure> {
     let name = match (args.args.as_slice(), &args.prefix) {
@@ -84,6 +88,15 @@ enum HistoryEntry {
     Deleted { revision: i64 },
 }
 
+impl HistoryEntry {
+    fn revision(&self) -> i64 {
+        match self {
+            Self::Put(kv) => kv.mod_revision,
+            Self::Deleted { revision } => *revision,
+        }
+    }
+}
+
 /// Why nothing older is shown.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
@@ -122,8 +135,8 @@ impl HistoryReader {
         };
         let mut entries = VecDeque::new();
         let end = self.collect_earlier(until, &mut entries).await?;
-        entries.iter().rev().try_for_each(|entry| style.show(entry))?;
         let is_empty = entries.is_empty() && self.remaining == limit;
+        self.show(entries.into_iter().rev().collect(), style).await?;
         Ok(if is_empty && end == End::Complete { End::NeverExisted } else { end })
     }
 
@@ -139,13 +152,19 @@ impl HistoryReader {
     async fn print_since_creation(&mut self, style: &Style) -> Result<Reached, Failure> {
         let (mut current, newest) = self.read_at(0).await?;
         let mut until = newest;
+        let mut end = None;
+        let mut entries = Vec::new();
         while let Some(kv) = current {
             let version = kv.version;
             until = kv.mod_revision - 1;
-            style.show(&HistoryEntry::Put(kv))?;
+            entries.push(HistoryEntry::Put(kv));
+            if entries.len() == BATCH_ENTRIES {
+                self.show(mem::take(&mut entries), style).await?;
+            }
             self.remaining -= 1;
             if self.remaining == 0 {
-                return Ok(Reached::End(End::Limit));
+                end = Some(End::Limit);
+                break;
             }
             // This put created the key.
             if version == 1 {
@@ -153,11 +172,21 @@ impl HistoryReader {
             }
             current = match self.read_at(until).await {
                 Ok((before, _)) => before,
-                Err(fault) if fault.is(Kind::Compacted) => return Ok(Reached::End(End::Compacted)),
+                Err(fault) if fault.is(Kind::Compacted) => {
+                    end = Some(End::Compacted);
+                    break;
+                }
                 Err(fault) => return Err(fault.into()),
             };
         }
-        Ok(Reached::Absent { until })
+        self.show(entries, style).await?;
+        Ok(end.map_or(Reached::Absent { until }, Reached::End))
+    }
+
+    async fn show(&mut self, entries: Vec<HistoryEntry>, style: &Style) -> Result<(), Failure> {
+        let revisions: Vec<_> = entries.iter().map(HistoryEntry::revision).collect();
+        let moments = moments::of_revisions(&mut self.client, &revisions).await;
+        entries.iter().zip(&moments).try_for_each(|(entry, moment)| style.show(entry, moment))
     }
 
     /// Phase 2: fills `entries` with the key's last `self.remaining` changes up to the revision `until`, oldest first.
@@ -213,20 +242,22 @@ struct Style {
 }
 
 impl Style {
-    fn show(&self, entry: &HistoryEntry) -> Result<(), Failure> {
-        emit(format!("{}\n", if self.is_json { json(entry).to_string() } else { self.line(entry) }).as_bytes())
+    fn show(&self, entry: &HistoryEntry, moment: &Moment) -> Result<(), Failure> {
+        let line = if self.is_json { with_times(json(entry), moment) } else { self.line(entry, moment) };
+        emit(format!("{line}\n").as_bytes())
     }
 
-    fn line(&self, entry: &HistoryEntry) -> String {
+    fn line(&self, entry: &HistoryEntry, moment: &Moment) -> String {
         let Self { palette, .. } = self;
+        let time = time_column(moment);
         match entry {
             HistoryEntry::Deleted { revision } => {
-                format!("revision {revision}  {}", palette.paint(Paint::Red, "deleted"))
+                format!("revision {revision}  {time}{}", palette.paint(Paint::Red, "deleted"))
             }
             HistoryEntry::Put(kv) => {
                 let lease = if kv.lease == 0 { String::new() } else { format!("  lease {:x}", kv.lease) };
                 let head = palette.paint(Paint::Faint, &format!("version {}{lease}", kv.version));
-                format!("revision {}  {head}  {}", kv.mod_revision, self.value(&kv.value))
+                format!("revision {}  {time}{head}  {}", kv.mod_revision, self.value(&kv.value))
             }
         }
     }
@@ -245,7 +276,20 @@ impl Style {
     }
 }
 
-fn json(entry: &HistoryEntry) -> serde_json::Value {
+/// Returns the time and the space after it, or nothing if it is unknown.
+fn time_column(moment: &Moment) -> String {
+    both_times(moment, local).map(|time| time + "  ").unwrap_or_default()
+}
+
+fn with_times(mut object: Value, moment: &Moment) -> String {
+    let mut times = moments::to_json(moment);
+    for field in ["time", "member_time"] {
+        object[field] = times[field].take();
+    }
+    object.to_string()
+}
+
+fn json(entry: &HistoryEntry) -> Value {
     match entry {
         HistoryEntry::Deleted { revision } => json!({ "mod_revision": revision, "deleted": true }),
         HistoryEntry::Put(kv) => json!({
@@ -272,12 +316,13 @@ mod tests {
             value: value.to_owned().into(),
             ..Default::default()
         };
-        assert_eq!(style.line(&HistoryEntry::Put(kv("hello"))), "revision 7  version 2  hello");
+        let line = |entry| style.line(&entry, &Moment::default());
+        assert_eq!(line(HistoryEntry::Put(kv("hello"))), "revision 7  version 2  hello");
         assert_eq!(
-            style.line(&HistoryEntry::Put(KeyValue { lease: 0x7b, ..kv("") })),
+            line(HistoryEntry::Put(KeyValue { lease: 0x7b, ..kv("") })),
             "revision 7  version 2  lease 7b  \"\""
         );
-        assert_eq!(style.line(&HistoryEntry::Deleted { revision: 9 }), "revision 9  deleted");
+        assert_eq!(line(HistoryEntry::Deleted { revision: 9 }), "revision 9  deleted");
         let long = format!("a{}", "é".repeat(100));
         assert_eq!(style.value(long.as_bytes()), format!("a{} … (201 B)", "é".repeat(49)));
     }

@@ -7,14 +7,18 @@ use std::collections::VecDeque;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use conclave_wire::mvccpb::{KeyValue, event::EventType};
+use conclave_wire::{
+    conclave::admin::v1::Moment,
+    mvccpb::{KeyValue, event::EventType},
+};
 use serde_json::json;
 
-use super::{End, Style, replay};
+use super::{End, Style, replay, time_column, with_times};
 use crate::{
     arguments::Span,
     client::Client,
     failure::Failure,
+    moments,
     print::{Paint, display, emit},
 };
 
@@ -54,11 +58,13 @@ pub(super) async fn print(
             continue;
         }
 
-        for summary in summaries.iter().rev() {
+        let revisions: Vec<_> = summaries.iter().map(|summary| summary.revision).collect();
+        let moments = moments::of_revisions(client, &revisions).await;
+        for (summary, moment) in summaries.iter().zip(&moments).rev() {
             if remaining == 0 {
                 return Ok(End::Limit);
             }
-            emit(format!("{}\n", summary.line(style)).as_bytes())?;
+            emit(format!("{}\n", summary.line(style, moment)).as_bytes())?;
             remaining -= 1;
         }
         until = from - 1;
@@ -89,12 +95,14 @@ fn add(summaries: &mut VecDeque<Summary>, wanted: usize, kind: EventType, kv: &K
 }
 
 impl Summary {
-    fn line(&self, style: &Style) -> String {
+    fn line(&self, style: &Style, moment: &Moment) -> String {
         let Self { revision, first_key, created, changed, deleted } = self;
         if style.is_json {
             let key = STANDARD.encode(first_key);
-            return json!({ "revision": revision, "created": created, "changed": changed, "deleted": deleted, "first_key": key })
-                .to_string();
+            let object = json!({
+                "revision": revision, "created": created, "changed": changed, "deleted": deleted, "first_key": key,
+            });
+            return with_times(object, moment);
         }
 
         let kinds =
@@ -105,7 +113,7 @@ impl Summary {
             .map(|(count, word, paint)| style.palette.paint(paint, &format!("{} {word}", with_commas(*count))))
             .collect();
         let more = if created + changed + deleted > 1 { ", ..." } else { "" };
-        format!("{revision}: {}  {}{more}", counts.join(", "), display(first_key, style.hex))
+        format!("{revision}: {}{}  {}{more}", time_column(moment), counts.join(", "), display(first_key, style.hex))
     }
 }
 

@@ -55,6 +55,7 @@ use crate::{
     client::{Client, Fault, Repeat, rpc},
     failure::{Failure, code},
     invocation::Invocation,
+    moments::{Disagreement, revision_at},
     pages::allow_long_reads,
     print::{Progress, quote, warn},
     server_error::{Kind, ServerError},
@@ -187,6 +188,9 @@ impl Job {
         let deadline = self.client.deadline();
         self.client.connected(deadline).await?;
 
+        if let Some(time) = self.args.point.to_time.filter(|_| !state::is_stored(&self.args)) {
+            self.args.rev = Some(revision_at(&mut self.client, time, Disagreement::Refuse).await?);
+        }
         let current = self.try_read_at(/* revision */ 0).await?.revision;
         allow_long_reads(globals, &mut self.client);
 

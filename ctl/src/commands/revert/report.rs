@@ -17,6 +17,7 @@ use crate::{
     commands::diff::Style,
     failure::{Failure, code},
     invocation::Invocation,
+    moments::exact,
     print::{Progress, display, emit},
 };
 
@@ -78,7 +79,8 @@ impl Report {
             commands,
             began: 0,
             unwritten_until: 0,
-            target_flag: String::new(),
+            // A time such as `10m` means another moment in the next run.
+            target_flag: args.point.to_time.map(|time| format!(" --to-time={}", exact(time))).unwrap_or_default(),
             resume: None,
             has_lasting_file: false,
             expected_steps: 0,

@@ -58,13 +58,13 @@ pub(super) fn check_source(args: &Revert, commands: &Commands) -> Result<(), Fai
     }
 
     let RestoreTarget { cluster_id, to_index, to_end, to_revision, to_time, .. } = &args.point;
-    let has_point = to_index.is_some() || *to_end || to_revision.is_some() || to_time.is_some();
+    let has_point = to_index.is_some() || *to_end || to_revision.is_some() || (to_time.is_some() && is_stored(args));
     let needs_backups = has_point || args.backup.is_some() || cluster_id.is_some();
     if needs_backups && (args.from.from.is_empty() || local_file(args).is_some()) {
         return Err(Failure::bad_args("--backup, --cluster-id and the --to-* flags need a backup location in --from"));
     }
-    if args.rev.is_none() && !is_stored(args) {
-        let text = "revert needs --undo=REVISION, --rev=REVISION, --from=LOCATION or --snapshot=FILE";
+    if args.rev.is_none() && to_time.is_none() && !is_stored(args) {
+        let text = "revert needs --undo=REVISION, --rev=REVISION, --to-time=TIME, --from=LOCATION or --snapshot=FILE";
         return Err(Failure::bad_args(text).hint(format!("{} Give the wrong one to --undo.", commands.history_hint())));
     }
     if (args.other_cluster || args.namespace.is_some()) && !is_stored(args) {

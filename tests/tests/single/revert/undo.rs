@@ -13,6 +13,16 @@ use serde_json::json;
 use super::{Site, last_json, origins::run_at};
 use crate::proxies;
 
+/// Removes the times from a prefix's history. They lie between each revision and its counts.
+fn without_times(history: &str) -> String {
+    let shorten = |line: &str| {
+        let (revision, rest) = line.split_once(": ")?;
+        let (columns, key) = rest.rsplit_once("  ")?;
+        Some(format!("{revision}: {}  {key}\n", columns.rsplit("  ").next()?))
+    };
+    history.lines().map(|line| shorten(line).unwrap_or(line.to_owned())).collect()
+}
+
 #[tokio::test]
 async fn the_history_of_a_prefix_leads_to_the_mistake() -> Result<()> {
     for kind in [Kind::Conclave, Kind::Etcd] {
@@ -32,7 +42,7 @@ async fn the_history_of_a_prefix_leads_to_the_mistake() -> Result<()> {
             "{later}: 1 created  /app/000001\n{mistake}: 1,050 deleted  /app/000000, ...\n\
              {changed}: 1 changed  /app/000000\n{filled}: 50 created  /app/001000, ...\n"
         );
-        assert_eq!(history.stdout, lines, "{kind:?}");
+        assert_eq!(without_times(&history.stdout), lines, "{kind:?}");
         ensure!(history.stderr.contains(&format!("Only revisions after {filled} ")), "{history:?}");
 
         site.run(&format!("revert --prefix=/app/ --undo={mistake}")).await?;
@@ -112,7 +122,7 @@ async fn a_wrong_revision_fails_with_a_command_that_finds_the_right_one() -> Res
         let refused = run_async(site.command(&format!("revert --prefix=/app/ --yes {flags}"))?).await?;
         ensure!(!refused.status.success() && refused.stderr.contains(expected), "{flags}: {refused:?}");
         let history = site.shell(refused.stderr.split('`').nth(1).context("no command")?).await?;
-        ensure!(history.starts_with(&format!("{mistake}: 1 changed")), "{history}");
+        ensure!(without_times(&history).starts_with(&format!("{mistake}: 1 changed")), "{history}");
     }
     for (flags, expected) in [
         ("--undo=0", "such as 112"),
@@ -172,7 +182,7 @@ async fn a_mistake_is_found_and_undone_through_a_namespace() -> Result<()> {
     let mistake = filled + 2;
     for prefix in ["app/", ""] {
         let history = run_at(&site, &endpoint, &format!("history --prefix={prefix}")).await?;
-        assert_eq!(history.stdout, format!("{mistake}: 3 deleted  app/000000, ...\n"), "{history:?}");
+        assert_eq!(without_times(&history.stdout), format!("{mistake}: 3 deleted  app/000000, ...\n"), "{history:?}");
     }
     let undone = run_at(&site, &endpoint, &format!("revert --prefix=app/ --undo={mistake} --yes")).await?;
     assert_eq!(site.values("").await?, good, "{undone:?}");
