@@ -400,11 +400,7 @@ impl Server {
 
         let peer_limits = non_client_limits();
         self.peers.serve_http(move |stream| {
-            let wire = match stream {
-                HttpConnection::Plain(stream) => Wire::Plain(Stream::Tcp(stream)),
-                HttpConnection::Tls(stream) => Wire::Decrypted(stream),
-            };
-            peer_http.dispatch_within_limits(wire, &peer_limits);
+            peer_http.dispatch_within_limits(peer_wire(stream), &peer_limits);
         });
 
         let mut stop_signals = self.stop_signals;
@@ -453,6 +449,13 @@ impl Server {
             Some(failure) => Err(failure),
             None => stopped,
         }
+    }
+}
+
+fn peer_wire(connection: HttpConnection) -> Wire {
+    match connection {
+        HttpConnection::Plain(stream) => Wire::Plain(Stream::Tcp(stream)),
+        HttpConnection::Tls(stream) => Wire::Decrypted(stream),
     }
 }
 

@@ -345,7 +345,6 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
     let (mut deferred_logs, values) = (take_logs(&mut provided)?, Values { provided: &provided });
     let (heartbeat, election_timeout) = timing(&values)?;
     let urls = Addresses::check(&values)?;
-    let (block_cache_bytes, memtable_bytes) = store_memory(&values)?;
     Ok(Config {
         mode: mode(&values)?,
         tls: tls::check(&values, &urls, &mut deferred_logs)?,
@@ -396,8 +395,8 @@ fn check(mut provided: ProvidedValues) -> Result<Config, String> {
         log: logs::check(&values)?,
         raft_log: raft_log::check(&values)?,
         timeline_bytes: timeline_bytes(&values)?,
-        block_cache_bytes,
-        memtable_bytes,
+        block_cache_bytes: values.size("block-cache-bytes")?,
+        memtable_bytes: memtable_bytes(&values)?,
         max_open_files: open_files(&values)?,
         api_threads: threads(&values, "api-threads")?,
         reader_threads: threads(&values, "reader-threads")?,
@@ -628,8 +627,8 @@ fn http(values: &Values<'_>) -> HttpConfig {
     }
 }
 
-/// Memory for the block cache, and the part of it for memtables.
-fn store_memory(values: &Values<'_>) -> Result<(usize, usize), String> {
+/// The part of the block cache that is for memtables.
+fn memtable_bytes(values: &Values<'_>) -> Result<usize, String> {
     let blocks = values.size("block-cache-bytes")?;
     let memtables = values.size("memtable-bytes")?;
     if memtables > blocks {
@@ -637,7 +636,7 @@ fn store_memory(values: &Values<'_>) -> Result<(usize, usize), String> {
             "--memtable-bytes[{memtables}] is part of --block-cache-bytes[{blocks}] and must not be larger"
         ));
     }
-    Ok((blocks, memtables))
+    Ok(memtables)
 }
 
 /// A query reads all of the timeline's files, which limits their size.

@@ -72,6 +72,11 @@ fn start_admission(config: &Config, audit_counters: Option<&Arc<AuditCounters>>)
     Ok(Arc::new(admission.with_anonymous_user(config.tokens.anonymous_user.clone())))
 }
 
+fn load_jwt(config: &Config) -> Result<Option<Arc<Jwt>>, String> {
+    let jwt = config.tokens.jwt.as_ref().map(Jwt::load).transpose().map_err(|error| error.to_string())?;
+    Ok(jwt.map(Arc::new))
+}
+
 /// Returns the labels of a method's metrics.
 fn method_labels(method: &Method) -> MethodLabels {
     MethodLabels { service: method.service(), name: method.name(), shape: method.shape().label() }
@@ -149,8 +154,6 @@ impl Services {
             issuers: crate::oidc::start(&config.tokens.issuers, &config.data_dir)?,
         });
 
-        let jwt = config.tokens.jwt.as_ref().map(Jwt::load).transpose().map_err(|error| error.to_string())?;
-        let traces = config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new);
         let probe = Box::new(StatusProbe { shared: Arc::clone(&http) });
         let common = Common {
             started: tokio::time::Instant::now(),
@@ -161,9 +164,9 @@ impl Services {
             data_dir: config.data_dir.clone(),
             admission: Arc::clone(&http.admission),
             rates: Arc::default(),
-            jwt: jwt.map(Arc::new),
+            jwt: load_jwt(config)?,
             oidc: http.issuers.verifier(),
-            traces,
+            traces: config.log.traces.as_ref().map(Traces::start).transpose().map_err(thread_failed)?.map(Arc::new),
             signals,
             busy: Busy::new(config.gates.stop_on_defragment),
             inspector: Arc::new(Inspector::new(probe, Arc::clone(&http.lock_clients), http.journal.clone())),

@@ -33,13 +33,12 @@ pub(crate) fn memory_budget(config: &Config) -> Budget {
 /// Derives the node's configuration.
 pub(crate) fn node_config(config: &Config, memory: &Budget) -> NodeConfig {
     let url_strings = |urls: &[Endpoint]| urls.iter().map(Endpoint::to_string).collect();
-    let client_urls = config.advertise_client.iter().map(Endpoint::to_string).collect();
     NodeConfig {
         data_dir: config.data_dir.clone(),
         log_dir: config.log_dir.clone(),
         unsafe_no_sync: config.forced.no_sync,
         name: config.name.clone(),
-        client_urls,
+        client_urls: url_strings(&config.advertise_client),
         mode: mode(&config.mode),
         initial: config.initial_cluster.clone().map(|members| {
             members
