@@ -2,6 +2,7 @@
 //!
 //! Callers take every key under `SERVICE/` for an address, and the supervisor may have no permission outside that prefix.
 //! So the server stores the supervisor's report under its own prefix, on a lease that each report renews.
+//! In maintenance, the report has no lease and outlives the supervisor, so that the next one finds the maintenance.
 //!
 //! The catalog never has these instances. Only the Registry API and the metrics add them, for operators.
 
@@ -117,6 +118,10 @@ fn described(view: &ReadView, report: &pb::ReportAbsenceRequest) -> Result<Insta
     Ok(Instance { zone: Box::default(), tags: Box::default(), meta: Box::default(), ..instance })
 }
 
+fn program_check(reason: &str) -> Box<[Check]> {
+    [Check { id: "program".into(), output: truncated(reason), ..Check::new(CheckKind::Record) }].into()
+}
+
 impl Registry {
     /// Stores, renews or removes a report. Returns a revision that includes it, and the reason for the instance's
     /// maintenance.
@@ -135,13 +140,15 @@ impl Registry {
             pb::Absence::Starting => Some(Absence::Starting),
             pb::Absence::Failing => Some(Absence::Failing),
         };
-        let check = Check { id: "program".into(), output: truncated(&report.reason), ..Check::new(CheckKind::Record) };
 
         retry_conflicts(handle, authorize, async |view| {
             let instance = described(view, report)?;
             let key = InstanceKey::parse(&instance.service, &instance.id, "")?;
             if absence.is_none() {
-                return Ok((self.store_absent(handle, view, &key, None, started).await?, None));
+                let kept = without_record(view, &key).filter(|current| current.maintenance.is_some());
+                let kept = kept.map(|current| Instance { checks: program_check("not running"), ..current });
+                let revision = self.store_absent(handle, view, &key, kept.as_ref(), started).await?;
+                return Ok((revision, kept.and_then(|kept| kept.maintenance)));
             }
 
             let maintenance = if let Some(current) = stored(view, &key) {
@@ -150,7 +157,7 @@ impl Registry {
                 self.check_absent_count(view)?;
                 report.maintenance_reason.as_deref().map(truncated)
             };
-            let next = Instance { absence, maintenance, checks: [check.clone()].into(), ..instance };
+            let next = Instance { absence, maintenance, checks: program_check(&report.reason), ..instance };
             Ok((self.store_absent(handle, view, &key, Some(&next), started).await?, next.maintenance))
         })
         .await

@@ -110,7 +110,7 @@ pub(crate) fn address_of_spare<'s>(suffix: &'s str, value: &[u8]) -> Option<&'s 
 }
 
 /// The checks of an unhealthy record.
-pub(crate) fn failing(reason: &str) -> Box<[Check]> {
+fn failing(reason: &str) -> Box<[Check]> {
     [Check { output: reason.into(), ..Check::new(CheckKind::Record) }].into()
 }
 

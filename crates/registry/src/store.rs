@@ -18,9 +18,10 @@ use conclave_wire::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Health, Instance, InstanceKey,
+    Check, CheckKind, Health, Instance, InstanceKey,
     keys::{self, ABSENT, CHECKS_PREFIX, EXPOSED, REGISTRATIONS},
-    record,
+    probe::Definition,
+    record, truncated,
 };
 
 /// The most exposed prefixes that are read. They are limited because each changed key is compared with all of them.
@@ -104,6 +105,16 @@ fn plain_record(view: &ReadView, key: &InstanceKey, stored_key: &[u8]) -> Option
     let stored = stored_keys.iter().filter_map(|stored_key| mvcc::get(&view.view, stored_key));
     let records = stored.filter_map(|kv| Some(with_revisions(record::decode(key, &kv.value)?, &kv)));
     records.max_by_key(|record| (record.health().is_healthy() && record.weight > 0, record.mod_revision))
+}
+
+/// Describes the check that publishes a plain record. Its results are not stored: the record exists while it passes.
+fn defined_check(definition: &KeyValue, status: Health) -> Check {
+    let verb = if status == Health::Passing { "passes" } else { "is not passing" };
+    let output = match Definition::parse(&definition.value) {
+        Ok(definition) => format!("the health check of {} {verb}", definition.target()),
+        Err(_) => "the definition of the health check is invalid".to_owned(),
+    };
+    Check { status, output: truncated(&output), ..Check::new(CheckKind::Record) }
 }
 
 /// Reads the record of the node that an instance is on.
@@ -219,16 +230,28 @@ impl Sources {
             let (_, prefix) = &self.exposed[at];
             record_at(&[&prefix[..], key.suffix.as_bytes()].concat())
         };
+        let definition = || {
+            let kv = mvcc::get(&view.view, &key.under(CHECKS_PREFIX))?;
+            Some((record::decode(key, &record::checked_record(&kv.value)?)?, kv))
+        };
+        let published = || {
+            let mut instance = record_at(&key.endpoint())?;
+            if instance.checks.is_empty()
+                && let Some((_, kv)) = definition()
+            {
+                instance.checks = [defined_check(&kv, Health::Passing)].into();
+            }
+            Some(instance)
+        };
         // While a plain record's check fails, the record exists only inside the check's definition.
         let withdrawn = || {
-            let kv = mvcc::get(&view.view, &key.under(CHECKS_PREFIX))?;
-            let instance = with_revisions(record::decode(key, &record::checked_record(&kv.value)?)?, &kv);
-            Some(Instance { checks: record::failing("the health check is not passing"), ..instance })
+            let (instance, kv) = definition()?;
+            Some(Instance { checks: [defined_check(&kv, Health::Critical)].into(), ..with_revisions(instance, &kv) })
         };
 
         if !keys::is_plain_record_name(&key.service) {
             return registration(view, key);
         }
-        registration(view, key).or_else(|| record_at(&key.endpoint())).or_else(exposed).or_else(withdrawn)
+        registration(view, key).or_else(published).or_else(exposed).or_else(withdrawn)
     }
 }

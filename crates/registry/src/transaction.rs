@@ -117,13 +117,13 @@ impl<'a> Transaction<'a> {
         self.commit().await
     }
 
-    /// Stores the report of an absent instance and restarts its timer, or removes it.
+    /// Stores the report of an absent instance and restarts its timer, or removes it. In maintenance, it has no timer.
     pub(crate) async fn store_absent(mut self, next: Option<&Instance>) -> Result<Revision, RegistryError> {
         let key = self.key.under(ABSENT);
         let stored = self.read_and_guard(&key);
-        let former = stored.as_ref().map(|kv| LeaseId(kv.lease));
+        let former = stored.as_ref().filter(|kv| kv.lease != NO_LEASE).map(|kv| LeaseId(kv.lease));
 
-        let lease = match (next, former) {
+        let lease = match (next.filter(|next| next.maintenance.is_none()), former) {
             (None, _) => {
                 self.freed.extend(former);
                 NO_LEASE

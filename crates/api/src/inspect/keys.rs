@@ -22,12 +22,22 @@ const MAX_PREVIEWED_BYTES: u64 = 16 << 10;
 
 pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::ListKeysRequest = codec::decode(message)?;
-    if request.contains.len().max(request.separator.len()) > MAX_PATTERN_BYTES {
+    check_pattern(&request.contains)?;
+    check_pattern(&request.separator)?;
+    let scope = Scope::of(api, &metadata).await?;
+    Ok(api.readers.run(move || codec::encode(&page(&scope, &request))).await?)
+}
+
+pub(super) fn check_pattern(pattern: &[u8]) -> Result<(), Status> {
+    if pattern.len() > MAX_PATTERN_BYTES {
         let text = format!("conclave: the search text and the separator are limited to {MAX_PATTERN_BYTES} bytes");
         return Err(Status::with(Code::InvalidArgument, text));
     }
-    let scope = Scope::of(api, &metadata).await?;
-    Ok(api.readers.run(move || codec::encode(&page(&scope, &request))).await?)
+    Ok(())
+}
+
+pub(super) fn name_contains(name: &[u8], pattern: &[u8]) -> bool {
+    pattern.is_empty() || name.windows(pattern.len()).any(|part| part.eq_ignore_ascii_case(pattern))
 }
 
 /// Builds one page from `scope`: a view of the store, limited to the key ranges that the caller may read.
@@ -51,7 +61,7 @@ fn page(scope: &Scope, request: &pb::ListKeysRequest) -> pb::ListKeysResponse {
         page.examined += 1;
         allowance.spend(1, info.key.len() + info.value_bytes);
         let name = &info.key[prefix.len()..];
-        if !contains.is_empty() && !name.windows(contains.len()).any(|part| part.eq_ignore_ascii_case(contains)) {
+        if !name_contains(name, contains) {
             return Browse::Next;
         }
 

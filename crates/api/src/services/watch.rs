@@ -9,7 +9,7 @@
 
 mod access;
 
-use std::{pin::pin, sync::Arc, task::Poll};
+use std::{pin::pin, sync::Arc, task::Poll, time::Duration};
 
 use bytes::Bytes;
 use conclave_state::{
@@ -27,10 +27,11 @@ use conclave_wire::{
     },
     etcdserverpb::{self as pb, watch_create_request::FilterType, watch_request::RequestUnion},
 };
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use self::access::Access;
 use crate::{
-    Api,
+    Api, Protocol,
     pipeline::{
         codec::{self, Encoded},
         metadata::Metadata,
@@ -41,6 +42,9 @@ use crate::{
 
 /// Maximum ranges per watcher. Each is matched against every change.
 const MAX_RANGES: usize = 1_000;
+/// A browser cannot send progress requests on an open stream. Without progress, the console would resume a quiet watch
+/// at an old revision, which may be compacted by then.
+const CONSOLE_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A stream registered with the hub. Dropping it deregisters it.
 pub(crate) struct Stream<'a> {
@@ -114,6 +118,8 @@ enum Step {
     HalfClosed,
     /// Users or roles have changed.
     AuthChanged,
+    /// See [`CONSOLE_PROGRESS_INTERVAL`].
+    ProgressDue,
 }
 
 /// Serves one stream of etcd's Watch service or of Conclave's multi-range one. They differ only in `decode`.
@@ -137,6 +143,12 @@ pub(crate) async fn watch(
     let mut expects_requests = true;
     let mut access = Access::new(api, metadata);
     let mut auth_change = pin!(access.next_change());
+    let is_console = metadata.ticket.as_ref().is_some_and(|ticket| ticket.sender().protocol == Protocol::Console);
+    let mut progress = is_console.then(|| {
+        let mut ticks = interval_at(Instant::now() + CONSOLE_PROGRESS_INTERVAL, CONSOLE_PROGRESS_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        ticks
+    });
     loop {
         let step = std::future::poll_fn(|cx| {
             // Poll requests first, so that a cancel does not wait behind a backlog. Skip them while the hub is holding
@@ -152,6 +164,9 @@ pub(crate) async fn watch(
             if let Poll::Ready(taken) = stream.outbox.poll_take(cx, &mut frames) {
                 return Poll::Ready(Ok(Step::Frames(taken)));
             }
+            if progress.as_mut().is_some_and(|ticks| ticks.poll_tick(cx).is_ready()) {
+                return Poll::Ready(Ok(Step::ProgressDue));
+            }
             auth_change.as_mut().poll(cx).map(|()| Ok(Step::AuthChanged))
         })
         .await?;
@@ -161,6 +176,7 @@ pub(crate) async fn watch(
             Step::Request(message) => handle_request(api, metadata, &stream, &mut access, decode(message)?).await?,
             Step::HalfClosed => expects_requests = false,
             Step::AuthChanged => auth_change.set(access.next_change()),
+            Step::ProgressDue => stream.send(Input::Progress { stream: stream.id })?,
             Step::Frames(taken) => {
                 access.screen(&mut frames);
                 send(api, &stream.outbox, &mut frames, out).await?;

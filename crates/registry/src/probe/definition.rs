@@ -61,6 +61,12 @@ impl Definition {
         Duration::from_millis(self.timeout_ms)
     }
 
+    /// Names what is probed, without a URL's query, which may hold a secret.
+    pub(crate) fn target(&self) -> &str {
+        let (ProbeKind::Http(target) | ProbeKind::Tcp(target) | ProbeKind::Grpc(target)) = &self.kind;
+        target.split_once('?').map_or(target, |(start, _)| start)
+    }
+
     /// Runs the probe once.
     pub async fn check(&self, options: &Options) -> Outcome {
         // `Guard::listed` has no special rules for loopback addresses or the cluster's own ports. Redirects are

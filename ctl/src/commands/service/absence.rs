@@ -39,6 +39,9 @@ const MAX_REASON_AGE: Duration = Duration::from_secs(30);
 const MAX_REASON_BYTES: usize = 1_024;
 /// Starts the last reason of a program that has failed from its start. The next command recognizes a crash loop by it.
 const NEVER_SERVED: &str = "stopped without ever serving: ";
+/// Likewise for a program that has served, but crashed within [`EARLY_CRASH`].
+const CRASHED_EARLY: &str = "crashed within a minute of its start: ";
+const EARLY_CRASH: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Phase {
@@ -62,6 +65,7 @@ pub(super) struct Reporter<'a> {
     is_reported: Cell<bool>,
     has_warned: Cell<bool>,
     has_served: Cell<bool>,
+    began: Instant,
     /// The reason, while the program itself is failing.
     failure: RefCell<Option<String>>,
 }
@@ -77,6 +81,7 @@ impl<'a> Reporter<'a> {
             is_reported: Cell::default(),
             has_warned: Cell::default(),
             has_served: Cell::default(),
+            began: Instant::now(),
             failure: RefCell::default(),
         }
     }
@@ -103,11 +108,14 @@ impl<'a> Reporter<'a> {
     /// Notes that the program has ended without a request from this command.
     pub(super) fn exited(&self, status: ExitStatus) {
         let was_stopped = matches!(status.signal().and_then(Signal::from_named_raw), Some(Signal::TERM | Signal::INT));
-        if let Err(failure) = program::check_status(status)
-            && !was_stopped
-            && !self.has_served.get()
-        {
-            self.failure.replace(Some(failure.text().to_owned()));
+        let Some(failure) = program::check_status(status).err().filter(|_| !was_stopped) else { return };
+
+        let mut reason = self.failure.borrow_mut();
+        if !self.has_served.get() {
+            *reason = Some(failure.text().to_owned());
+        } else if reason.is_none() {
+            let prefix = if self.began.elapsed() < EARLY_CRASH { CRASHED_EARLY } else { "crashed: " };
+            *reason = Some(format!("{prefix}{}", failure.text()));
         }
     }
 
@@ -137,14 +145,15 @@ impl<'a> Reporter<'a> {
         self.failure.borrow().as_ref().map(|reason| format!("{prefix}{reason}"))
     }
 
-    /// Whether the previous program has just ended without ever serving. A leader's may have had another address.
+    /// Whether the previous program has just failed soon after its start. A leader's may have had another address.
     async fn is_in_crash_loop(&self) -> bool {
         let registry = self.client.registry();
         let Ok(Ok(instances)) = timeout(REPORT_TIMEOUT, registry.instances(&self.args.service)).await else {
             return false;
         };
         let previous = instances.iter().filter(|other| nested::is_under_lock() || other.id == self.record.address);
-        previous.flat_map(|other| &other.checks).any(|check| check.output.starts_with(NEVER_SERVED))
+        let mut reasons = previous.flat_map(|other| &other.checks).map(|check| &check.output);
+        reasons.any(|reason| reason.starts_with(NEVER_SERVED) || reason.starts_with(CRASHED_EARLY))
     }
 
     /// Keeps the cluster informed. Returns only when the program must be stopped because of `--stop-after`.
@@ -177,7 +186,10 @@ impl<'a> Reporter<'a> {
             }
             Phase::Failing => self.fail(check).await,
             Phase::Ready(refusal) => {
-                while (self.is_reported.get() || refusal.is_some()) && self.report_ready(refusal.as_deref()).await {
+                // An earlier command may have left the instance in maintenance. A removal asks for that without a write.
+                let must_report =
+                    self.is_reported.get() || refusal.is_some() || self.report(Absence::Unspecified, "").await;
+                while must_report && self.report_ready(refusal.as_deref()).await {
                     sleep(REPORT_INTERVAL).await;
                 }
                 self.phase.send_replace(Phase::Admitted);
@@ -264,7 +276,7 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    /// Removes the report. If that fails, it expires.
+    /// Removes the report, unless the instance is in maintenance. If that fails, it expires.
     async fn remove(&self) {
         if self.is_reported.get() {
             let _ = self.client.report_absence(&self.args.service, self.record, Absence::Unspecified, "", None).await;

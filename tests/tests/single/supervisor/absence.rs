@@ -157,7 +157,7 @@ async fn maintenance_keeps_a_recovered_program_out_of_service() -> Result<()> {
     wait_for_metric(server.client, CRITICAL, 0.0).await?;
     service.wait_for_log("is in maintenance").await?;
 
-    // The report expires like this in an outage.
+    // A member of an older release lets the report expire like this in an outage.
     client.delete(&Keys::prefix("conclave/absent/")).await?;
     service.set_healthy(true)?;
     let expected = "maintenance reason=heap-dump\n  program starting: the program is ready";
@@ -166,6 +166,47 @@ async fn maintenance_keeps_a_recovered_program_out_of_service() -> Result<()> {
 
     run(&ctl, &format!("service maintenance web {} --disable", web.address))?;
     wait_for_keys(&client, "web/", 1).await.map(drop)
+}
+
+#[tokio::test]
+async fn maintenance_outlives_the_command() -> Result<()> {
+    let (server, client, ctl) = start().await?;
+    let args = ["service", "register", "web", "127.0.0.1:1"];
+    let mut failing = Running::start(&server, &[&args[..], &["--start-period=0s"]].concat(), "exec sleep 600")?;
+    wait_for_output(&ctl, "service health web", "program critical").await?;
+    run(&ctl, "service maintenance web 127.0.0.1:1 --reason=heap-dump")?;
+    failing.signal(Signal::TERM)?;
+    failing.exit_code()?;
+    assert_eq!(client.list(&Keys::prefix("conclave/absent/")).await?.kvs[0].lease, 0);
+
+    // These programs are ready before their commands have anything to report.
+    let ready = || Running::start(&server, &[&args[..], &["--no-wait"]].concat(), "exec sleep 600");
+    let mut stopped = ready()?;
+    stopped.wait_for_log("is in maintenance").await?;
+    stopped.signal(Signal::TERM)?;
+    stopped.exit_code()?;
+    let last = ready()?;
+    last.wait_for_log("is in maintenance").await?;
+    ensure!(client.list(&Keys::prefix("web/")).await?.kvs.is_empty());
+
+    run(&ctl, "service maintenance web 127.0.0.1:1 --disable")?;
+    wait_for_keys(&client, "web/", 1).await?;
+    wait_for_keys(&client, "conclave/absent/", 0).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_program_that_crashes_after_serving_is_critical_until_it_serves_again() -> Result<()> {
+    let (server, client, ctl) = start().await?;
+    let args = ["service", "register", "web", "127.0.0.1:1"];
+    let mut first = Running::start(&server, &[&args[..], &["--no-wait"]].concat(), "echo $$ > pid; exec sleep 600")?;
+    wait_for_keys(&client, "web/", 1).await?;
+    kill_process(first.program().await?, Signal::KILL)?;
+    assert_eq!(first.exit_code()?, Some(137));
+    wait_for_output(&ctl, "service health web", "critical: crashed within a minute of its start: ended by signal 9")
+        .await?;
+
+    let _second = Running::start(&server, &[&args[..], &["--start-period=1h"]].concat(), "exec sleep 600")?;
+    wait_for_output(&ctl, "service health web", "program critical: the program does not serve").await
 }
 
 #[tokio::test]
