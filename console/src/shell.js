@@ -8,7 +8,7 @@ import { Code, call, hasCode, messageOf } from "./lib/api.js";
 import { ClusterContext, clusterStatus, useCluster } from "./lib/cluster.js";
 import { useDrafts } from "./lib/drafts.js";
 import { html } from "./lib/html.js";
-import { useQuery } from "./lib/query.js";
+import { useQuery, useSilence } from "./lib/query.js";
 import { link, useRoute } from "./lib/router.js";
 import { setSession, useSession } from "./lib/session.js";
 import { switchTheme } from "./lib/theme.js";
@@ -23,7 +23,7 @@ import { useErrorBoundary, useLayoutEffect, useRef, useState } from "./vendor/ho
 
 /** @param {{info: Info}} props */
 export function Shell({ info }) {
-  const { hash, page, params } = useRoute();
+  const { visit, page, params } = useRoute();
   const [timeline] = useState(() => new Timeline());
   const load = async () => {
     const overview = await call("Overview");
@@ -31,19 +31,16 @@ export function Shell({ info }) {
     return overview;
   };
   const query = useQuery("overview", load, { poll: true });
-  const cluster = query.data && { info, overview: query.data, timeline, disconnected: query.error !== undefined };
+  const disconnected = useSilence(query.data) || query.error !== undefined;
+  const cluster = query.data && { info, overview: query.data, timeline, disconnected };
   const section = SECTIONS.find(({ pages }) => Object.hasOwn(pages, page));
   const main = useRef(/** @type {HTMLElement | null} */ (null));
-  const firstHash = useRef(hash);
   useLayoutEffect(() => {
     document.title = `${section?.title ?? "Page not found"} · Conclave`;
-    if (hash !== firstHash.current) {
-      firstHash.current = "navigated";
-      main.current?.focus({ preventScroll: true });
-    }
+    if (visit > 0) main.current?.focus({ preventScroll: true });
     document.querySelector(".sidebar [aria-current=page]")?.scrollIntoView({ block: "nearest", inline: "center" });
     scrollTo(0, 0);
-  }, [hash]);
+  }, [visit]);
   return html`
     <div class="shell">
       <button class="skip" onClick=${() => main.current?.focus()}>Skip to content</button>
@@ -56,7 +53,7 @@ export function Shell({ info }) {
           <${ClusterContext.Provider} value=${cluster}>
             ${availabilityNotice(cluster, page, query.error)}
             <${DraftNotices} />
-            <${Page} key=${hash} section=${section} page=${page} params=${params} />
+            <${Page} key=${visit} section=${section} page=${page} params=${params} />
           <//>`
         }
       </main>
@@ -115,8 +112,9 @@ function Sidebar({ current, cluster }) {
 /** @type {(cluster: Cluster, page: string, error: unknown) => Content} */
 function availabilityNotice({ overview, disconnected }, page, error) {
   if (disconnected) {
-    const links = hasCode(error, Code.unavailable) && otherMemberLinks(overview);
-    return notice("bad", html`${showText(`${messageOf(error)}. Retrying.`)}${links}`);
+    const links = (!error || hasCode(error, Code.unavailable)) && otherMemberLinks(overview);
+    const text = error ? `${messageOf(error)}. Retrying.` : `${location.host} is slow to respond.`;
+    return notice("bad", html`${showText(text)}${links}`);
   }
   return (
     !overview.leader &&

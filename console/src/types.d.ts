@@ -161,6 +161,44 @@ interface LockEntry {
   truncated?: boolean;
 }
 
+interface Moment {
+  revision?: Int64;
+  time_ms?: Int64;
+  member_time_ms?: Int64;
+}
+
+interface Ending {
+  cause?: string;
+  text?: string;
+}
+
+interface Gap {
+  from?: Moment;
+  to?: Moment;
+  text?: string;
+}
+
+interface Span {
+  kind?: "SHARED_HOLDER" | "HOLDER_OR_WAITER" | "INSTANCE" | "SUMMARY";
+  token?: Int64;
+  id?: string;
+  start?: Moment;
+  may_start_later?: boolean;
+  end?: Moment;
+  ending?: Ending;
+  client?: { host?: string; pid?: number; program?: string; user?: string; address?: string };
+  changes?: Int64;
+}
+
+interface TimelineName {
+  name?: Base64;
+  service?: boolean;
+  endings?: Int64;
+  abnormal_endings?: Int64;
+  last_end?: Moment;
+  last_ending?: Ending;
+}
+
 interface Load {
   prefix?: Base64;
   address?: string;
@@ -249,6 +287,16 @@ interface Responses {
     consul_next?: Base64;
     cut_leases?: Int64[];
   };
+  Timeline: {
+    spans?: Span[];
+    truncated?: boolean;
+    complete_since?: Moment;
+    gaps?: Gap[];
+    now_ms?: Int64;
+    at?: { outcome?: "FOUND" | "AMBIGUOUS" | "FUTURE" | "IN_GAP" | "TOO_OLD" };
+  };
+  ListTimelines: { names?: TimelineName[] };
+  RevisionTimes: { moments?: Moment[] };
   Activity: { seconds?: number; prefixes?: Load[]; clients?: Load[]; total: Load };
   Range: { header: Header; kvs?: KeyValue[]; count?: Int64 };
   Txn: {

@@ -58,6 +58,22 @@ test("a stale role page does not lower a permission unseen", async () => {
   assert.equal(await stored(), "READ");
 });
 
+test("a user's page follows its roles, and warns of two mistakes", async () => {
+  await cluster.call("auth/user/add", { name: "newcomer", password: PASSWORD });
+  await tab.visit("user?name=newcomer");
+  await tab.see("No roles");
+  await cluster.call("auth/user/grant", { user: "newcomer", role: "root" });
+  await tab.see("root", ".rows");
+
+  await tab.click("Change password");
+  for (const label of ["New password", "Repeat the password"]) await tab.fill(label, "é".repeat(37));
+  await tab.submitDialog();
+  await tab.see("at most 72 bytes", "dialog");
+  await tab.visit("user?name=admin");
+  await tab.page.locator("li", { hasText: "root" }).getByRole("button").click();
+  await tab.see("This is your own user", "dialog");
+});
+
 test("a name may have spaces only inside, and root cannot be removed", async () => {
   await tab.visit("access");
   await tab.click("Add user");

@@ -121,6 +121,20 @@ test("a save whose response was lost does not conflict with itself", async () =>
   assert.equal((await cluster.get("retried")).version, "2");
 });
 
+test("a different save after a lost response blames no other client", async () => {
+  await edit("amended", "old");
+  await tab.fill("Value", "new");
+  const lost = await tab.intercept("Txn", () => tab.click("Save"));
+  await lost.fetch();
+  await lost.fulfill({ status: 504 });
+  await tab.see("The save may have taken effect");
+  await tab.fill("Value", "newer");
+  await tab.click("Save");
+  await tab.see("your earlier save took effect");
+  await tab.page.getByLabel("Replace revision").check();
+  await save();
+});
+
 test("the old value is neither shown nor editable after a save", async () => {
   await edit("slow", "old");
   await tab.fill("Value", "new");

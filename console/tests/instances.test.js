@@ -60,6 +60,28 @@ test("a supervised program whose check answers 503 is counted and explained", as
   await tab.see(/Passing.*Unknown: the client that wrote the record may run its own/s, "tr");
 });
 
+test("a supervised program stays in maintenance when its command starts again", async () => {
+  const start = (flag) => {
+    const program = [process.execPath, "-e", "process.stdin.resume()"];
+    const ended = cluster.ctl(["service", "register", "paused", "127.0.0.1:1", flag, "--", ...program], null);
+    const { stdin } = cluster.clients.at(-1);
+    return () => stdin.end() && ended;
+  };
+  let stop = start("--start-period=0s");
+  await tab.visit("service?name=paused");
+  await tab.click("Start maintenance");
+  await tab.submitDialog();
+  await tab.dialogClosed();
+  await stop();
+
+  stop = start("--no-wait");
+  await tab.see(/Maintenance.*ready to be registered/, "tr");
+  await tab.click("End maintenance");
+  await tab.submitDialog();
+  await tab.see("Passing", "td .badge");
+  await stop();
+});
+
 test("a node's failing check is shown beside the instance's own", async () => {
   await registerOnNode("store", "critical", "disk is full");
   await tab.visit("service?name=store");

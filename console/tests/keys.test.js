@@ -27,6 +27,17 @@ after(() => Promise.all([browser?.close(), cluster?.stop()]));
 const count = async (prefix) => Number((await cluster.call("kv/range", directory(prefix))).count ?? 0);
 const lines = (length) => Array.from({ length }, (_, index) => `setting.${index} = some value\n`).join("");
 
+function runCommand(command) {
+  const env = {
+    PATH: `${PROGRAMS}:${process.env.PATH}`,
+    CONCLAVECTL_ENDPOINTS: cluster.member.url,
+    CONCLAVECTL_USER: `root:${PASSWORD}`,
+    CONCLAVECTL_COMMAND_TIMEOUT: "60s",
+    CONCLAVECTL_DIAL_TIMEOUT: "60s",
+  };
+  return promisify(execFile)("bash", ["-c", `${command} --yes`], { env });
+}
+
 async function openTail(prefix) {
   await tab.visit(`keys?prefix=${prefix}&view=tail`);
   await tab.see("Live", ".badge");
@@ -66,10 +77,9 @@ test("the tail reads a large backlog, survives a visit to a key, and marks missi
   await cluster.call("kv/compaction", { revision: (await cluster.put("other")).header.revision });
   await tab.click("Resume");
   await tab.see("changes may be missing");
-  await tab.click("Resume");
   await cluster.putMany(600, (index) => `busy/small/${index}`);
   await tab.see("dropped 2 older rows");
-  await tab.see(/were compacted.*Gap/, "tr");
+  await tab.see(/was compacted.*Gap/, "tr");
 });
 
 test("the tail of a frozen member is not live", async () => {
@@ -82,6 +92,7 @@ test("the tail of a frozen member is not live", async () => {
       await tab.page.clock.fastForward(3000);
       return (await tab.texts("main .badge")).includes("No response");
     });
+    await tab.see("Status unknown", ".sidebar");
   } finally {
     cluster.member.process.kill("SIGCONT");
   }
@@ -107,6 +118,8 @@ test("a conflict shows a change at the end of a large znode", async () => {
   await tab.click("Save");
   await tab.see("Their change");
   assert.deepEqual(await tab.texts("ins, del"), ["theirs", "mine"]);
+  const [download] = await Promise.all([tab.page.waitForEvent("download"), tab.click("Download theirs")]);
+  assert.equal(String(await buffer(await download.createReadStream())), `${data}theirs\n`);
 });
 
 test("a history shows changes deep in a long line, in binary data, and among many others", async () => {
@@ -173,7 +186,7 @@ test("a search in a directory finds a full name, and searches deleted keys beyon
   assert.deepEqual(await search("", "item249"), ["item249", "old-item249"]);
   const { revision } = (await cluster.call("kv/deleterange", directory("shop/"))).header;
   assert.deepEqual(await search("&view=deleted", "shop/eu/item99"), ["item99"]);
-  assert.deepEqual(await tab.texts(".command"), [`conclavectl revert --undo=${revision} --prefix=shop/eu/`]);
+  assert.deepEqual(await tab.texts(".command"), [`conclavectl revert --undo=${revision} shop/eu/item99`]);
 
   // A later, smaller deletion does not take the place of the mistake.
   await cluster.put("shop/eu/a");
@@ -181,6 +194,72 @@ test("a search in a directory finds a full name, and searches deleted keys beyon
   await tab.visit("keys?prefix=shop/eu/&view=deleted");
   await tab.see("item0", "td");
   assert.deepEqual(await tab.texts(".command"), [`conclavectl revert --undo=${revision} --prefix=shop/eu/`]);
+  await tab.see("covers 251 keys, of which this page lists 99");
+});
+
+test("the latest deletion is in view and found behind a large one, and its command restores only it", async () => {
+  await cluster.putMany(10_100, (index) => `team/bulk/${index}`, 128, "");
+  await cluster.put("team/last", "kept");
+  await cluster.addUser("team", { permType: "READWRITE", ...directory("team/") });
+  await cluster.call("kv/deleterange", directory("team/bulk/"));
+  await tab.click("Log out");
+  await tab.logIn("team");
+  await tab.see("No keys here");
+  await tab.visit("key?key=team/last");
+  await tab.click("Delete key");
+  await tab.submitDialog();
+  await tab.follow("Restore it");
+  await tab.see("Restore key", "button");
+
+  await tab.visit("keys?view=deleted");
+  await tab.see("covers 10,100 keys");
+  assert.equal((await tab.texts(".entry"))[0], "team/last");
+  assert.match((await tab.texts(".command"))[0], / --prefix=team\/bulk\/$/);
+  await tab.visit("keys?view=deleted&search=LAST");
+  await tab.see("covers 1 listed key");
+  await runCommand(await tab.page.locator(".command").innerText());
+  assert.equal(await count("team/"), 1);
+});
+
+test("a repeated search looks again, and ignores a pasted space", async () => {
+  await tab.fill("Search key names", "late ");
+  await tab.click("Search");
+  await tab.see("No matching keys");
+  const lease = await cluster.grant();
+  await cluster.put("empty/late", "", lease);
+  await tab.click("Search");
+  await tab.see("1 found");
+
+  await tab.visit("leases?search=empty/late");
+  await tab.see("empty/late", "td");
+  await cluster.call("lease/revoke", { ID: lease });
+  await tab.click("Find");
+  await tab.see("No lease found");
+});
+
+test("a quiet tail has no gap after a compaction of other keys", async () => {
+  // The page's own stream shows when the member has confirmed a revision.
+  await tab.page.evaluate(() => {
+    const parse = JSON.parse;
+    JSON.parse = (text) => {
+      const message = parse(text);
+      window.confirmedRevision = message?.result?.header.revision ?? window.confirmedRevision;
+      return message;
+    };
+  });
+  await openTail("quiet/");
+  await cluster.put("other");
+  const { revision } = (await cluster.put("other")).header;
+  await cluster.call("kv/compaction", { revision });
+  await until("the tail has moved on", () =>
+    tab.page.evaluate((at) => window.confirmedRevision >= Number(at), revision),
+  );
+
+  await tab.visit("key?key=other");
+  await cluster.put("quiet/next");
+  await tab.page.goBack();
+  await tab.see("quiet/next", "td");
+  assert.deepEqual(await tab.texts("td .badge"), ["Put"]);
 });
 
 test("a dialog stays open while its request is on its way", async () => {
@@ -197,13 +276,6 @@ test("a dialog stays open while its request is on its way", async () => {
 });
 
 test("a prefix is deleted while a key is rewritten, and the command shown brings it back", async () => {
-  const env = {
-    PATH: `${PROGRAMS}:${process.env.PATH}`,
-    CONCLAVECTL_ENDPOINTS: cluster.member.url,
-    CONCLAVECTL_USER: `root:${PASSWORD}`,
-    CONCLAVECTL_COMMAND_TIMEOUT: "60s",
-    CONCLAVECTL_DIAL_TIMEOUT: "60s",
-  };
   for (const prefix of ["/a  b/", "it's $(echo é)!/", "tab\t'\\/"]) {
     await cluster.put(`${prefix}key`, "first");
     await tab.visit(`keys?prefix=${encodeURIComponent(prefix)}`);
@@ -213,7 +285,7 @@ test("a prefix is deleted while a key is rewritten, and the command shown brings
     await tab.click("Delete 1 key");
     const command = await tab.page.locator(".notice .command").innerText();
     assert.equal(await count(prefix), 0);
-    await promisify(execFile)("bash", ["-c", `${command} --yes`], { env });
+    await runCommand(command);
     assert.equal(decode((await cluster.get(`${prefix}key`)).value), "rewritten");
   }
 });

@@ -150,6 +150,31 @@ test("a Consul lock that has changed hands since the dialog opened stays locked"
   assert.equal((await consul("GET", "kv/moved"))[0].Session, second);
 });
 
+test("a Consul lock is released in a full store", async (context) => {
+  await consul("PUT", `kv/full?acquire=${await consulSession("holder")}`);
+  const alarm = { alarm: "NOSPACE", memberID: (await cluster.put("last")).header.member_id };
+  await cluster.call("maintenance/alarm", { action: "ACTIVATE", ...alarm });
+  context.after(() => cluster.call("maintenance/alarm", { action: "DEACTIVATE", ...alarm }));
+  await tab.visit("lock?name=full");
+  await tab.click("Release");
+  await tab.submitDialog();
+  await tab.see("The lock was released");
+  assert.equal((await consul("GET", "kv/full"))[0].Session, undefined);
+});
+
+test("a name with a final slash or space leads to the lock, and locks below a name are not its holders", async () => {
+  for (const name of ["jobs/a", "jobs/b"]) await lockAs(cluster.member, "", name, client(1));
+  for (const name of ["jobs/a/", "jobs/a%20"]) {
+    await tab.visit(`lock?name=${name}`);
+    await tab.follow("jobs/a");
+    await tab.see("Holder", "td");
+  }
+  await tab.visit("lock?name=jobs");
+  await tab.see("No client holds a lock with exactly this name");
+  assert.deepEqual(await tab.texts(".rows .entry"), ["jobs/a", "jobs/b"]);
+  assert.deepEqual(await tab.texts("td"), []);
+});
+
 test("on a phone, no cell of a lock page runs over the next", async (context) => {
   await lockAs(cluster.member, "", "narrow", client(1));
   await tab.page.setViewportSize(PHONE);

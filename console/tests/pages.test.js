@@ -142,7 +142,8 @@ test("history shows diffs page by page, until compaction ends it", async () => {
   await tab.follow("Older versions");
   await tab.see(`before revision ${revisions[1]} were removed by compaction`);
   assert.deepEqual(await tab.texts("del"), ["value 2"]);
-  assert.deepEqual(await tab.texts("ins"), ["value 3", "same", "value 2"]);
+  assert.deepEqual(await tab.texts("ins"), ["value 3"]);
+  await tab.see("The previous version is gone");
 });
 
 test("deleting a prefix shows the count, and spares keys that were not counted", async () => {

@@ -146,7 +146,6 @@ test("the live tail shows every stored change after a new login or a compaction"
   await cluster.put("app/after-compaction");
   await tab.click("Resume");
   await tab.see("changes may be missing");
-  await tab.click("Resume");
   await tab.see("app/after-compaction");
   await tab.close();
 });

@@ -66,7 +66,9 @@ test("a protected znode is edited, and a child created and deleted, with its own
   assert.match(await cluster.ctl(["zookeeper", "get", "/solr"]), /^shards=3\r\n/);
 
   await tab.follow("New child");
-  await tab.fill(/^Name/, "grüße");
+  await tab.see("ZooKeeper password");
+  await tab.visit("new-znode?path=/");
+  await tab.fill(/^Name/, "solr/grüße");
   await enterCredentials();
   await tab.click("Save");
   await tab.see("digest:solr", "td");
@@ -78,6 +80,8 @@ test("a protected znode is edited, and a child created and deleted, with its own
 
   // A draft outlives its znode. Creating that again needs the credentials for its parent.
   await change("CREATE", "/solr/lost", "", OWNER);
+  await tab.visit("znodes?path=/solr");
+  await tab.see("first delete its children");
   await tab.visit("znodes?path=/solr/lost");
   await tab.click("Edit");
   await tab.fill("Value", "rescued");

@@ -1,5 +1,6 @@
 // Edits the value of a key or znode. A conflict keeps the draft and shows both changes.
 
+import { Code, hasCode, messageOf, TIMED_OUT_TEXT } from "../lib/api.js";
 import { fromArray, fromText, toText } from "../lib/bytes.js";
 import { findDraft, useDraftKeeper } from "../lib/drafts.js";
 import {
@@ -19,7 +20,7 @@ import { useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
 import { Diff } from "./diff.js";
 import { Dialog, Form, formatSwitch } from "./form.js";
 import { badge, Card, errorNotice, notice } from "./layout.js";
-import { ValueCard } from "./value.js";
+import { download, ValueCard } from "./value.js";
 
 /** The member's own limit is usually lower. */
 const MAX_UPLOAD_BYTES = 10_000_000;
@@ -65,15 +66,18 @@ export function Editor({ href, name, original, inputs, write, onSaved, onCancel 
     if (json?.error && !entered.not_json) return setRejectedAsJson(true);
     const yours = fromEditable(editable);
     const expected = entered.reviewed ? conflict?.theirs : original;
-    const isRetry = unconfirmed.current === yours;
+    const earlier = unconfirmed.current;
     unconfirmed.current = yours;
 
     // Anything typed from now on would be lost when the editor closes.
     setSaving(true);
-    const found = await write(yours, expected, entered).finally(() => setSaving(false));
+    const found = await write(yours, expected, entered)
+      .catch(warnIfUnconfirmed)
+      .finally(() => setSaving(false));
     unconfirmed.current = undefined;
-    if (found && !(isRetry && found.theirs?.value === yours)) {
-      setConflict({ ...found, yours });
+    const hasEarlierSucceeded = earlier !== undefined && found?.theirs?.value === earlier;
+    if (found && !(hasEarlierSucceeded && earlier === yours)) {
+      setConflict({ ...found, yours, ...(hasEarlierSucceeded && { cause: "your earlier save took effect" }) });
       return scrollTo(0, 0);
     }
     dropDraft();
@@ -95,7 +99,7 @@ export function Editor({ href, name, original, inputs, write, onSaved, onCancel 
     <${ValueField} editable=${editable} onChange=${setEditable} rows=${conflict ? 6 : 12}
       focused=${Boolean(original)} readOnly=${isSaving} />`;
   return html`
-    ${conflict && conflictView(stored, conflict)}
+    ${conflict && conflictView(name, stored, conflict)}
     <${Card} title="Draft" actions=${tools.buttons}>
       <${Form} action="Save" onSubmit=${save} onCancel=${cancel}>
         ${errorNotice(tools.error)}
@@ -109,6 +113,12 @@ export function Editor({ href, name, original, inputs, write, onSaved, onCancel 
     <//>
     ${isFile && html`<${ValueCard} value=${editable.source} name=${name} />`}
     ${dialog}`;
+}
+
+/** @type {(error: unknown) => never} */
+function warnIfUnconfirmed(error) {
+  if (!hasCode(error, Code.unavailable) || messageOf(error) === TIMED_OUT_TEXT) throw error;
+  throw new Error(`${messageOf(error)}. The save may have taken effect. Saving again is safe.`);
 }
 
 /** @param {Editable} editable */
@@ -252,10 +262,16 @@ function statusLine(editable, onChange, value, json) {
 const checkbox = (name, label, subject = "") =>
   html`<label class="checkbox" key=${name + subject}><input type="checkbox" name=${name} required />${label}</label>`;
 
-/** @type {(original: Bytes, conflict: Conflict & {yours: Bytes}) => Content} */
-const conflictView = (original, { theirs, yours, cause }) => html`
+/** @type {(name: Bytes, original: Bytes, conflict: Conflict & {yours: Bytes}) => Content} */
+const conflictView = (name, original, { theirs, yours, cause }) => html`
   ${notice("bad", `Not saved: ${cause} while you were editing. Your draft is below.`)}
   <div class="columns">
-    ${theirs && html`<${Card} title="Their change"><${Diff} before=${original} after=${theirs.value} /><//>`}
+    ${
+      theirs &&
+      html`
+      <${Card} title="Their change" actions=${html`<button onClick=${() => download(theirs.value, name)}>Download theirs</button>`}>
+        <${Diff} before=${original} after=${theirs.value} />
+      <//>`
+    }
     <${Card} title="Your change"><${Diff} before=${original} after=${yours} /><//>
   </div>`;

@@ -57,7 +57,7 @@ function CopyButton({ value }) {
 }
 
 /** @type {(value: Bytes, name: Bytes) => void} */
-function download(value, name) {
+export function download(value, name) {
   const anchor = document.createElement("a");
   anchor.href = URL.createObjectURL(new Blob([toArray(value)], { type: "application/octet-stream" }));
   anchor.download = toText(name.slice(name.lastIndexOf("/") + 1)) || "value";

@@ -7,6 +7,7 @@ import { getSession, setSession } from "./session.js";
 export const Code = {
   unknown: 2,
   invalidArgument: 3,
+  notFound: 5,
   alreadyExists: 6,
   permissionDenied: 7,
   resourceExhausted: 8,
@@ -20,7 +21,7 @@ const MAX_WATCH_MESSAGE_BYTES = 16 << 20;
 /** etcd's errors for a token that is no longer valid. They have different codes. */
 export const STALE_TOKEN = /invalid auth token|revision of auth store is old/i;
 const TIMED_OUT = /context deadline exceeded|request timed out/;
-const TIMED_OUT_TEXT =
+export const TIMED_OUT_TEXT =
   "The cluster did not respond in time and may have no quorum; see the overview. A change may still take effect.";
 
 export class ApiError extends Error {

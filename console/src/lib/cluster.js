@@ -14,6 +14,13 @@ export function useCluster() {
   return cluster;
 }
 
+/** Returns a function that reads the serving member's clock, because the browser's may be wrong. */
+export function useMemberClock() {
+  const { overview, timeline } = useCluster();
+  const seen = timeline.lastSeen.get(overview.header.member_id);
+  return () => Date.now() + (seen ? Number(seen.details.time_ms) - seen.time : 0);
+}
+
 /** @type {(overview: Overview, id: Int64) => string} */
 export const memberName = (overview, id) =>
   overview.members.find(({ member }) => member.ID === id)?.member.name ?? hexId(id);

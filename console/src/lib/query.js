@@ -5,6 +5,12 @@ import { call } from "./api.js";
 import { useSession } from "./session.js";
 
 export const POLL_INTERVAL_MS = 2000;
+/** After a slow call, a gentle poll waits this many times as long, so that an open tab takes little of a member's time. */
+const GENTLE_PAUSE_FACTOR = 10;
+const MAX_POLL_INTERVAL_MS = 30_000;
+const MAX_SILENCE_MS = 4 * POLL_INTERVAL_MS;
+
+/** @typedef {{poll?: boolean | "gently", anonymous?: boolean}} QueryOptions */
 
 /**
  * `reload` keeps the previous `data` until it succeeds. `invalidate` drops it at once, for a page that has changed it.
@@ -17,6 +23,7 @@ export const POLL_INTERVAL_MS = 2000;
  * @template T
  * @param {string} subject Identifies the data that `load` returns.
  * @param {() => Promise<T>} load
+ * @param {QueryOptions} [options]
  * @returns {Query<T>}
  */
 export function useQuery(subject, load, { poll = false, anonymous = false } = {}) {
@@ -34,13 +41,15 @@ export function useQuery(subject, load, { poll = false, anonymous = false } = {}
       else refresh();
     };
     const refresh = async () => {
+      const started = performance.now();
       const outcome = await load().then(
         (data) => ({ data }),
         (error) => ({ error }),
       );
       if (!active) return;
       setResult((previous) => ({ id, data: previous.id === id ? previous.data : undefined, ...outcome }));
-      if (poll) timer = setTimeout(refreshIfVisible, POLL_INTERVAL_MS);
+      const pause = poll === "gently" ? GENTLE_PAUSE_FACTOR * (performance.now() - started) : 0;
+      if (poll) timer = setTimeout(refreshIfVisible, Math.min(MAX_POLL_INTERVAL_MS, Math.max(POLL_INTERVAL_MS, pause)));
     };
     refresh();
     return () => {
@@ -59,10 +68,36 @@ export function useQuery(subject, load, { poll = false, anonymous = false } = {}
  * @template {keyof Responses} Method
  * @param {Method} method
  * @param {object} request
- * @param {{poll?: boolean, anonymous?: boolean}} [options]
+ * @param {QueryOptions} [options]
  */
 export const useCall = (method, request, options) =>
   useQuery(method + JSON.stringify(request), () => call(method, request), options);
+
+export function useHidden() {
+  const [hidden, setHidden] = useState(document.hidden);
+  useEffect(() => {
+    const update = () => setHidden(document.hidden);
+    document.addEventListener("visibilitychange", update);
+    return () => document.removeEventListener("visibilitychange", update);
+  }, []);
+  return hidden;
+}
+
+/**
+ * Returns whether polling has long brought nothing newer than `data`. A frozen member's calls take much longer to fail.
+ * @param {unknown} data
+ */
+export function useSilence(data) {
+  const [isSilent, setSilent] = useState(false);
+  const isPaused = [useHidden(), useSession()?.expired].some(Boolean);
+  useEffect(() => {
+    setSilent(false);
+    if (isPaused) return;
+    const timer = setTimeout(() => setSilent(true), MAX_SILENCE_MS);
+    return () => clearTimeout(timer);
+  }, [data, isPaused]);
+  return isSilent;
+}
 
 /** Tracks the progress and the error of one action at a time. */
 export function useAction() {

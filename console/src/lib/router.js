@@ -11,15 +11,20 @@ export function link(page, params = {}) {
   return `#/${page}${pairs.length > 0 ? "?" : ""}${pairs.join("&")}`;
 }
 
-/** @type {(page: string, params?: Params) => void} */
+/**
+ * Opens a page afresh, even if it is the current one, as it is when a search is repeated.
+ * @type {(page: string, params?: Params) => void}
+ */
 export function navigate(page, params) {
-  location.hash = link(page, params);
+  const hash = link(page, params);
+  if (hash === location.hash) dispatchEvent(new Event("hashchange"));
+  else location.hash = hash;
 }
 
 export function useRoute() {
-  const [hash, setHash] = useState(location.hash);
+  const [{ hash, visit }, setRoute] = useState({ hash: location.hash, visit: 0 });
   useLayoutEffect(() => {
-    const update = () => setHash(location.hash);
+    const update = () => setRoute((last) => ({ hash: location.hash, visit: last.visit + 1 }));
     addEventListener("hashchange", update);
     return () => removeEventListener("hashchange", update);
   }, []);
@@ -28,5 +33,5 @@ export function useRoute() {
   for (const [, name, value] of hash.matchAll(/[?&](\w+)=([^&]*)/g)) {
     params[name] = value.replace(/%([0-9a-f]{2})/gi, (_, hex) => fromHex(hex));
   }
-  return { hash, page: hash.slice(2).split("?")[0] || "overview", params };
+  return { visit, page: hash.slice(2).split("?")[0] || "overview", params };
 }

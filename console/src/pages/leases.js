@@ -6,12 +6,13 @@ import { breadcrumbs, Card, command, emptyState, facts, meter, pageHeader, whenL
 import { pager, table } from "../components/table.js";
 import { keyLink, leaseLink, showBytes } from "../components/text.js";
 import { call } from "../lib/api.js";
-import { fromBase64, fromText, toText } from "../lib/bytes.js";
+import { fromBase64, toText } from "../lib/bytes.js";
 import { count, duration, plural } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { usePermissions } from "../lib/permissions.js";
 import { useCall, useQuery } from "../lib/query.js";
 import { link, navigate } from "../lib/router.js";
+import { searchText } from "./keys/search.js";
 import { LeaseSearch, parseLeaseId } from "./lease-search.js";
 
 /** The dialog names few keys, so that its buttons stay in view. */
@@ -51,7 +52,7 @@ const leaseTable = (leases) =>
 /** @param {{params: Params}} props */
 export function LeasesPage({ params }) {
   const { search = "" } = params;
-  const find = withFields((fields) => navigate("leases", { search: fromText(fields.search) || undefined }));
+  const find = withFields((fields) => navigate("leases", { search: searchText(fields.search) }));
   return html`
     ${pageHeader("Leases", "A lease's keys are deleted when its client stops renewing it.")}
     <${Card}>

@@ -5,17 +5,36 @@ import { icon } from "../components/icon.js";
 import { badge, Card, command, emptyState, notice, pageHeader, whenLoaded } from "../components/layout.js";
 import { pager, table } from "../components/table.js";
 import { leaseLink } from "../components/text.js";
+import { call } from "../lib/api.js";
 import { fromBase64, fromText, toBase64 } from "../lib/bytes.js";
 import { count, duration } from "../lib/format.js";
 import { html } from "../lib/html.js";
-import { useCall } from "../lib/query.js";
+import { useQuery } from "../lib/query.js";
 import { navigate } from "../lib/router.js";
 import { lockLink, owner, since } from "./lock/cells.js";
 import { consulCard } from "./lock/consul.js";
+import { endingsCard, useEndings } from "./timeline/endings.js";
+
+const PAGE_LOCKS = 50;
+/** A page makes at most this many calls to get past leases that have no locks. */
+const MAX_CALLS = 10;
+
+/** @param {Params} params */
+async function loadPage({ from, consul = "" }) {
+  let page = await call("ListLocks", { from, consul_from: toBase64(consul) });
+  for (let calls = 1; calls < MAX_CALLS && page.next && (page.locks?.length ?? 0) < PAGE_LOCKS; calls++) {
+    const { locks = [], cut_leases = [], next } = await call("ListLocks", { from: page.next });
+    // A lock is found through the lease of each of its waiters.
+    const all = new Map([...(page.locks ?? []), ...locks].map((lock) => [lock.prefix, lock]));
+    page = { ...page, next, locks: [...all.values()], cut_leases: [...(page.cut_leases ?? []), ...cut_leases] };
+  }
+  return page;
+}
 
 /** @param {{params: Params}} props */
 export function LocksPage({ params }) {
-  const query = useCall("ListLocks", { from: params.from, consul_from: toBase64(params.consul ?? "") }, { poll: true });
+  const query = useQuery("locks", () => loadPage(params), { poll: "gently" });
+  const endings = useEndings({ service: false });
   const open = withFields(({ name }) => navigate("lock", { name: fromText(name) }));
   return html`
     ${pageHeader("Locks and elections", "The oldest entry of a queue holds the lock, or leads the election.")}
@@ -26,11 +45,12 @@ export function LocksPage({ params }) {
         <button>Open</button>
       </form>
       ${whenLoaded(query, ({ locks, next, consul_locks, cut_leases }) => [
-        locks ? lockTable(locks) : !consul_locks && noLocks(Boolean(next || params.from || cut_leases)),
+        locks?.length ? lockTable(locks) : !consul_locks && noLocks(Boolean(next || params.from || cut_leases?.length)),
         pager("locks", params, next),
       ])}
     <//>
-    ${query.data && consulCard(query.data, "locks", params)}`;
+    ${query.data && consulCard(query.data, "locks", params)}
+    ${endingsCard(endings, "Locks that were given up or lost", lockLink)}`;
 }
 
 /** @param {Int64} lease */

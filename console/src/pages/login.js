@@ -3,7 +3,7 @@
 import { Dialog, Form, field } from "../components/form.js";
 import { notice, statusLabel } from "../components/layout.js";
 import { table } from "../components/table.js";
-import { call, messageOf } from "../lib/api.js";
+import { call, messageOf, TIMED_OUT_TEXT } from "../lib/api.js";
 import { hexId } from "../lib/format.js";
 import { html } from "../lib/html.js";
 import { setSession } from "../lib/session.js";
@@ -24,6 +24,7 @@ export const ExpiredDialog = ({ info, user }) =>
 /** @param {import("../components/form.js").Fields} fields */
 export async function logIn({ name, password }) {
   const { token } = await call("Authenticate", { name, password }).catch((error) => {
+    if (messageOf(error) === TIMED_OUT_TEXT) throw new Error("The login timed out. The cluster may have no quorum.");
     if (!messageOf(error).includes("no password user")) throw error;
     throw new Error("This user has no password. Enter a valid token that is bound to it, or choose another user.");
   });

@@ -123,14 +123,14 @@ export class Cluster {
     rmSync(this.dir, { recursive: true });
   }
 
-  /** Runs conclavectl as root, and returns its output. `stop` ends a command that is still running. */
+  /** Runs conclavectl as root, and returns its output. A null `input` stays open. `stop` ends a command that is still running. */
   async ctl(args, input = "") {
     const flags = [`--endpoints=${this.member.url}`, "--command-timeout=60s", "--dial-timeout=60s"];
     if (this.member.url.startsWith("https")) flags.push("--insecure-skip-tls-verify");
     if (this.token) flags.push(`--user=root:${PASSWORD}`);
     const running = promisify(execFile)(join(PROGRAMS, "conclavectl"), [...flags, ...args]);
     this.clients.push(running.child);
-    running.child.stdin.end(input || undefined);
+    if (input !== null) running.child.stdin.end(input || undefined);
     return (await running).stdout;
   }
 

@@ -68,6 +68,13 @@ export async function populate(cluster) {
   for (const [service, statuses] of Object.entries(services)) {
     for (const [index, status] of statuses.entries()) await register(cluster, service, index, status);
   }
+  await register(cluster, "checkout", 4, "PASSING");
+  await cluster.call("conclave/registry/setcheck", {
+    service: "checkout",
+    id: "checkout-4",
+    status: "CRITICAL",
+    output: "HTTP status 503",
+  });
   await cluster.post("/v3/maintenance/snapshot");
   await cluster.addUser(
     "checkout",
@@ -86,6 +93,32 @@ export async function populate(cluster) {
   await enqueue(cluster, "locks/nightly-report", "");
   await lockAs(cluster.member, cluster.token, "locks/nightly-report", { host: MARKUP, pid: 1, program: MARKUP });
   await cluster.hold("locks/schema-migration/", ["lock", "--ttl=600", "locks/schema-migration"]);
+}
+
+/** Opens a lock's page with an answer that is hard to cause for real. It covers the last hour. */
+export async function troubledTimeline(tab) {
+  const now = Date.now();
+  const at = (minute) => ({ revision: String(100 + minute), time_ms: String(now - (60 - minute) * 60_000) });
+  const span = (host, start, end, cause, text) => {
+    const client = { host, pid: 4121, program: "scheduler", user: "app" };
+    return { token: start.revision, client, start, end, ending: end && { cause, text } };
+  };
+  const spans = [
+    { token: "10", start: { revision: "10" }, end: at(0), ending: {} },
+    span("app-0", at(0), at(10), "RELEASED", "released"),
+    span("app-1", at(10), at(40), "FAILED_CHECK", "failed its check: HTTP status 503"),
+    span("app-2", at(40), { ...at(43), member_time_ms: at(44).time_ms }, "FELL_SILENT", "fell silent"),
+    { kind: "SUMMARY", changes: "1204", start: at(48), end: at(52) },
+    span("app-3", at(52)),
+  ];
+  const gaps = [{ from: at(43), to: at(48), text: "the member received a snapshot instead of the writes" }];
+  await tab.page.route("**/api/Timeline", (route) =>
+    route.request().postDataJSON().name === encode("troubled")
+      ? route.fulfill({ json: { spans, gaps, complete_since: at(-5), now_ms: String(now) } })
+      : route.fallback(),
+  );
+  await tab.visit("lock?name=troubled");
+  await tab.see("app-3", ".timeline");
 }
 
 const page = (route, text) => async (tab) => {
@@ -132,10 +165,11 @@ export const TOUR = {
     await cluster.call("kv/deleterange", directory("deploys/"));
     await tab.see("Delete", "td");
   },
-  services: page("services", "inventory"),
-  service: page("service?name=checkout", "checkout-3"),
+  services: page("services", /inventory.*last 24 hours/s),
+  service: page("service?name=checkout", /checkout-3.*Complete since/s),
   locks: page("locks", /schema-migration.*conclavectl on .*Process \d+, user root/),
   lock: page("lock?name=elections/scheduler", /Waiting.*scheduler on node-2.example.*scheduler-2/),
+  timeline: troubledTimeline,
   leases: page("leases", "banner"),
   lease: async (tab) => {
     await tab.page.locator("td a").first().click();

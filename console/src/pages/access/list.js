@@ -40,8 +40,8 @@ function checkedName(name) {
 }
 
 function AccessLists() {
-  const users = useCall("UserList", {});
-  const roles = useCall("RoleList", {});
+  const users = useCall("UserList", {}, { poll: true });
+  const roles = useCall("RoleList", {}, { poll: true });
   const [filter, setFilter] = useState("");
   /** @param {{currentTarget: HTMLInputElement}} event */
   const onInput = (event) => setFilter(event.currentTarget.value);

@@ -8,6 +8,9 @@ import { fromText } from "../../lib/bytes.js";
 import { html } from "../../lib/html.js";
 import { link } from "../../lib/router.js";
 
+/** The limit of bcrypt. */
+const MAX_PASSWORD_BYTES = 72;
+
 /** @type {(kind: "user" | "role", name: string) => Content} */
 export const accessLink = (kind, name) => html`
   <a class="entry" href=${link(kind, { name: fromText(name) })}>${icon(kind === "user" ? "access" : "keys")}${showText(name)}</a>`;
@@ -21,5 +24,7 @@ export const newPasswordFields = () => html`
 /** @param {import("../../components/form.js").Fields} fields */
 export function confirmedPassword({ password, repeated }) {
   if (password !== repeated) throw new Error("The two passwords differ.");
+  if (fromText(password).length > MAX_PASSWORD_BYTES)
+    throw new Error(`A password can have at most ${MAX_PASSWORD_BYTES} bytes.`);
   return password;
 }

@@ -19,7 +19,7 @@ import { accessBreadcrumbs, accessLink, confirmedPassword, newPasswordFields } f
 /** @param {{params: Params}} props */
 export function UserPage({ params }) {
   const name = toText(params.name ?? "") ?? "";
-  const query = useCall("UserGet", { name });
+  const query = useCall("UserGet", { name }, { poll: true });
   const { info, overview } = useCluster();
   const [hasNewPassword, setHasNewPassword] = useState(false);
   const editable = overview.root && query.data;
@@ -52,6 +52,7 @@ export function UserPage({ params }) {
         html`
         <${FormButton} action="Revoke" danger onSubmit=${() => call("UserRevokeRole", { name, role }).then(query.reload)}>
           <p><code>${showText(name)}</code> will lose the role <code>${showText(role)}</code>.</p>
+          ${isSelf && role === "root" && notice("warning", "This is your own user. Only another administrator can give the role back.")}
         <//>`
       }
     </li>`;

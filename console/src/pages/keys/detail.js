@@ -70,7 +70,7 @@ function ValueTab({ params }) {
       return html`<${RestoreButton} label="Revert to this version" version=${kv} onRestored=${() => navigate("key", { key, separator })} />`;
     if (deletedAt) return html`<${RestoreButton} label="Restore key" version=${kv} onRestored=${query.invalidate} />`;
     return html`
-      ${deleteKeyButton(kv, () => navigate("keys", { prefix: directoriesOf(key, separator).at(-1), separator }))}
+      ${deleteKeyButton(kv, () => navigate("keys", { prefix: directoriesOf(key, separator).at(-1), separator, deleted_key: key }))}
       <button class="primary" onClick=${() => setEdited(storedKey(kv))}>Edit</button>`;
   };
   return html`

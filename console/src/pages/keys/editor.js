@@ -42,6 +42,8 @@ export function keyEditor(key, original, onClose) {
     <${Editor} href=${link("key", { key })} name=${key} original=${original} write=${write} onSaved=${onClose} onCancel=${onClose} />`;
 }
 
+const MAX_TTL_SECONDS = 9_000_000_000;
+
 /** The errors that prove that nothing was written. After any other, such as a timeout, the key may exist. */
 const REFUSALS = [Code.invalidArgument, Code.permissionDenied, Code.resourceExhausted];
 
@@ -79,7 +81,7 @@ export function NewKeyPage({ params: { prefix = "", separator } }) {
   /** @param {Fields} entered */
   const inputs = ({ name, ttl }) => html`
     ${field(prefix ? `Name, after ${toEscapedText(prefix)}` : "Name", "name", { defaultValue: name })}
-    ${field("Time to live in seconds (optional)", "ttl", { type: "number", min: 1, required: false, defaultValue: ttl })}`;
+    ${field("Time to live in seconds (optional)", "ttl", { type: "number", min: 1, max: MAX_TTL_SECONDS, required: false, defaultValue: ttl })}`;
   /** @param {Fields} entered */
   const open = ({ name }) => navigate("key", { key: prefix + fromText(name), separator });
   const cancel = () => navigate("keys", { prefix, separator });

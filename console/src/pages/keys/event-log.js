@@ -15,15 +15,6 @@ const PREVIEW_BASE64_LENGTH = 160;
  * @typedef {{id: number, time: number, change?: Change, gap?: string}} Row
  */
 
-/** The member no longer has the history before `revision`. It cannot tell whether the range changed in that part. */
-class CompactedError extends Error {
-  /** @param {Int64} revision */
-  constructor(revision) {
-    super(`The history before revision ${revision} was compacted, so changes may be missing`);
-    this.revision = revision;
-  }
-}
-
 export class EventLog {
   /** @type {Row[]} */
   newestFirst = [];
@@ -40,7 +31,14 @@ export class EventLog {
     this.clusterId = header?.cluster_id ?? previousClusterId;
     if (previousClusterId && previousClusterId !== this.clusterId)
       throw new Error("Another cluster, such as a restored one, now responds at this address");
-    if (compact_revision) throw new CompactedError(compact_revision);
+    if (compact_revision) {
+      // The member cannot tell whether the range changed in the part that it no longer has.
+      const revisions = `from revision ${this.nextRevision} to just before ${compact_revision}`;
+      this.append([{ gap: `The history ${revisions} was compacted, so changes may be missing.` }]);
+      this.nextRevision = BigInt(compact_revision);
+      // The tail reconnects by itself after this code.
+      throw new ApiError(Code.unavailable, "The watch's position was compacted");
+    }
     if (canceled) throw new ApiError(Code.unknown, cancel_reason ?? "The member cancelled the watch");
 
     if (created && this.nextRevision === 0n) this.nextRevision = BigInt(header.revision) + 1n;
@@ -74,12 +72,6 @@ export class EventLog {
    */
   prepareResume(error) {
     if (error instanceof ApiError) return "Resuming continues where the tail stopped.";
-    if (error instanceof CompactedError) {
-      const first = this.nextRevision;
-      this.nextRevision = BigInt(error.revision);
-      this.append([{ gap: `Changes from revision ${first} to just before ${error.revision} were compacted.` }]);
-      return "Resuming continues at that revision.";
-    }
     // The same revision would stop the tail again.
     this.skipToCurrentRevision();
     return "Resuming skips to the current revision.";

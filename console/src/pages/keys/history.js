@@ -5,6 +5,7 @@ import { Card, emptyState, notice, whenLoaded } from "../../components/layout.js
 import { Code, call, hasCode } from "../../lib/api.js";
 import { fromBase64, toBase64 } from "../../lib/bytes.js";
 import { html } from "../../lib/html.js";
+import { loadMoments, momentText } from "../../lib/moments.js";
 import { useQuery } from "../../lib/query.js";
 import { link, navigate } from "../../lib/router.js";
 import { RestoreButton } from "./restore.js";
@@ -15,6 +16,7 @@ const PAGE_BYTES = 128 << 10;
 /**
  * `kv` is missing for a deletion. `readAt` is a revision at which it can be read; its own may have been compacted.
  * @typedef {{revision: Int64, kv?: KeyValue, readAt?: Int64}} Change
+ * @typedef {Change & {previous?: Change, moment?: Moment}} Entry
  */
 
 /** @type {(name: Bytes, readAt?: Int64) => Promise<Change | undefined>} */
@@ -36,7 +38,7 @@ export async function previousChange(key, { revision }) {
   }
 }
 
-/** @type {(key: Bytes, revision?: Int64) => Promise<(Change & {previous?: Change})[]>} */
+/** @type {(key: Bytes, revision?: Int64) => Promise<Entry[]>} */
 async function loadPage(key, revision) {
   const changes = [];
   let change = await latestChange(key, revision);
@@ -46,7 +48,8 @@ async function loadPage(key, revision) {
     bytes += previous?.kv?.value?.length ?? 0;
     change = previous;
   }
-  return changes;
+  const moments = await loadMoments(changes.map(({ revision }) => revision));
+  return changes.map((change) => ({ ...change, moment: moments.get(change.revision) }));
 }
 
 export const unknownKey = () =>
@@ -55,19 +58,20 @@ export const unknownKey = () =>
 /** @param {{params: Params}} props */
 export function KeyHistory({ params: { key = "", separator, revision } }) {
   const query = useQuery(key, () => loadPage(key, revision));
-  /** @param {Change & {previous?: Change}} change */
-  const show = ({ kv, revision, readAt, previous }) => {
-    if (!kv) return notice("neutral", `Deleted at revision ${revision}.`);
-    const title = html`Version ${kv.version} <span class="muted small">· revision ${revision}</span>`;
+  /** @param {Entry} entry */
+  const show = ({ kv, revision, readAt, previous, moment }) => {
+    if (!kv) return notice("neutral", `Deleted at revision ${revision}${moment ? `, on ${momentText(moment)}` : ""}.`);
+    const title = html`Version ${kv.version} <span class="muted small">· revision ${revision}${moment && ` · ${momentText(moment)}`}</span>`;
+    const difference =
+      previous || kv.version === "1"
+        ? html`<${Diff} before=${fromBase64(previous?.kv?.value)} after=${fromBase64(kv.value)} />`
+        : html`<p class="padded muted">The previous version is gone, so it is unknown what this one changed.</p>`;
     const actions =
       readAt &&
       html`
       <a class="button" href=${link("key", { key, separator, revision: readAt })}>Show value</a>
       <${RestoreButton} label="Revert to this version" version=${kv} onRestored=${() => navigate("key", { key, separator })} />`;
-    return html`
-      <${Card} title=${title} actions=${actions}>
-        <${Diff} before=${fromBase64(previous?.kv?.value)} after=${fromBase64(kv.value)} />
-      <//>`;
+    return html`<${Card} title=${title} actions=${actions}>${difference}<//>`;
   };
   return whenLoaded(query, (changes) => {
     const oldest = changes.at(-1);

@@ -43,6 +43,7 @@ export function KeysPage({ params }) {
   return html`
     ${pageHeader("Keys", path || "All keys that you may read.", actions)}
     ${deletionNotice(params)}
+    ${keyDeletionNotice(params)}
     ${viewTabs("keys", { prefix, separator, view }, views)}
     ${view === "tail" ? html`<${LiveTail} range=${range} />` : html`<${List} params=${params} />`}`;
 }
@@ -51,7 +52,18 @@ export function KeysPage({ params }) {
 const deletionNotice = ({ deleted, revision = "" }) =>
   deleted &&
   /^\d+$/.test(revision) &&
-  notice("accent", html`The prefix <code>${showBytes(deleted)}</code> was deleted. ${undoAdvice(deleted, revision)}`);
+  notice(
+    "accent",
+    html`The prefix <code>${showBytes(deleted)}</code> was deleted. ${undoAdvice({ prefix: deleted }, revision)}`,
+  );
+
+/** @param {Params} params */
+const keyDeletionNotice = ({ deleted_key: key, separator }) =>
+  key &&
+  notice(
+    "accent",
+    html`The key <code>${showBytes(key)}</code> was deleted. <a href=${link("key", { key, separator })}>Restore it</a>`,
+  );
 
 /** @param {Params} params */
 async function loadPage({ prefix = "", separator = DEFAULT_SEPARATOR, search = "", from = "" }) {
@@ -119,10 +131,10 @@ function keyTable(entries, { prefix = "", separator }) {
 }
 
 /** @type {(params: Params, next: Bytes) => Content} */
-function noKeys({ search }, next) {
+function noKeys({ search, from }, next) {
   if (next) return noMatchSoFar(next);
-  if (search)
-    return emptyState("search", "No matching keys", "The search covers key names under this prefix, not values.");
+  const title = from ? "No more matching keys" : "No matching keys";
+  if (search) return emptyState("search", title, "The search covers key names under this prefix, not values.");
   return emptyState(
     "keys",
     "No keys here",

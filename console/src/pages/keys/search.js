@@ -30,6 +30,12 @@ export function searchAfterPrefix(prefix, search) {
   return search.slice(overlap);
 }
 
+/**
+ * Pasted text often has a space at an end. Without it, a search finds the same names and more.
+ * @param {string} typed
+ */
+export const searchText = (typed) => fromText(typed.trim() || typed) || undefined;
+
 /** @param {Bytes} next */
 export const noMatchSoFar = (next) =>
   emptyState("search", "No match so far", html`The next page continues the search at ${showBytes(next)}.`);
@@ -51,7 +57,7 @@ export function SearchBar({ params: { prefix, view, search = "", separator = DEF
     navigate("keys", {
       prefix,
       view,
-      search: fromText(fields.search) || undefined,
+      search: searchText(fields.search),
       separator: fields.separator === DEFAULT_SEPARATOR ? undefined : fromText(fields.separator),
     }),
   );

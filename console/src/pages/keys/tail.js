@@ -7,7 +7,7 @@ import { Code, hasCode, messageOf, STALE_TOKEN, watch } from "../../lib/api.js";
 import { useCluster } from "../../lib/cluster.js";
 import { clockTime, count, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
-import { POLL_INTERVAL_MS } from "../../lib/query.js";
+import { POLL_INTERVAL_MS, useHidden } from "../../lib/query.js";
 import { useSession } from "../../lib/session.js";
 import { useEffect, useMemo, useState } from "../../vendor/hooks.js";
 import { logOf, MAX_ROWS } from "./event-log.js";
@@ -19,7 +19,6 @@ const EVENT_OVERHEAD_BYTES = 100;
 /** The tail counts as behind once it has had to wait this long for its rate limit. */
 const BEHIND_MS = 100;
 const RENDER_INTERVAL_MS = 250;
-const MAX_SILENCE_MS = 4 * POLL_INTERVAL_MS;
 
 /**
  * @typedef {import("./event-log.js").EventLog} EventLog
@@ -69,7 +68,9 @@ export function LiveTail({ range }) {
   // Over HTTP/1, all tabs share six connections, so a hidden tab must not hold one.
   const hidden = useHidden();
   const isLoginExpired = Boolean(useSession()?.expired);
-  const outage = useOutage(hidden);
+  // The watch of a frozen or isolated member stays open, so only polling shows an outage.
+  const { overview, disconnected } = useCluster();
+  const outage = disconnected ? "No response" : overview.leader ? undefined : "No leader";
   useEffect(() => {
     setProgress("Connecting");
     setRows(log.newestFirst);
@@ -113,32 +114,6 @@ const explain = (error) =>
   messageOf(error) === "Permission denied"
     ? "The tail has stopped, because you do not have the permission to read these keys"
     : messageOf(error);
-
-function useHidden() {
-  const [hidden, setHidden] = useState(document.hidden);
-  useEffect(() => {
-    const update = () => setHidden(document.hidden);
-    document.addEventListener("visibilitychange", update);
-    return () => document.removeEventListener("visibilitychange", update);
-  }, []);
-  return hidden;
-}
-
-/**
- * Returns why changes may not arrive. The watch of a frozen or isolated member stays open, so only polling shows this.
- * @param {boolean} hidden A hidden tab does not poll.
- */
-function useOutage(hidden) {
-  const { overview, disconnected } = useCluster();
-  const [isSilent, setSilent] = useState(false);
-  useEffect(() => {
-    setSilent(false);
-    const timer = setTimeout(() => setSilent(true), MAX_SILENCE_MS);
-    return () => clearTimeout(timer);
-  }, [overview, hidden]);
-  if (isSilent || disconnected) return "No response";
-  return overview.leader ? undefined : "No leader";
-}
 
 /** @param {Row[]} rows */
 function rowTable(rows) {

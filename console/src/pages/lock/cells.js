@@ -28,16 +28,23 @@ export const entryValue = ({ preview }) =>
   preview && html`<div class="fitted">${valuePreview(fromBase64(preview))}</div>`;
 
 /**
- * A lock key names its own lease, in hexadecimal or in decimal. Any other key is ordinary data.
+ * Returns the name of a key's lock, at or below `prefix`. A lock key names its own lease, in hexadecimal or in decimal.
+ * Any other key is ordinary data.
  * @param {KeyEntry} entry
  */
-export function isLockKey({ key, lease }) {
-  if (!lease) return false;
+export function lockNameOf({ key, lease }, prefix = "") {
+  if (!lease) return undefined;
   const names = [lease, BigInt(lease).toString(16), BigInt.asUintN(64, BigInt(lease)).toString(16)];
-  return fromBase64(key)
-    .split("/")
-    .some((segment) => names.includes(segment.toLowerCase().replace(/^0+/, "")));
+  const segments = fromBase64(key).split("/");
+  const first = prefix.split("/").length - 1;
+  const at = segments.findIndex(
+    (text, index) => index >= first && names.includes(text.toLowerCase().replace(/^0+/, "")),
+  );
+  return at < 0 ? undefined : segments.slice(0, at).join("/");
 }
+
+/** @param {KeyEntry} entry */
+export const isLockKey = (entry) => lockNameOf(entry) !== undefined;
 
 /** @param {QueueEntry} entry */
 export function owner({ key, client }) {

@@ -3,7 +3,7 @@
 import { Dialog, Form } from "../../components/form.js";
 import { notice } from "../../components/layout.js";
 import { keyLink, showBytes } from "../../components/text.js";
-import { call } from "../../lib/api.js";
+import { Code, call, hasCode } from "../../lib/api.js";
 import { fromBase64, toBase64 } from "../../lib/bytes.js";
 import { html } from "../../lib/html.js";
 import { clientProcess, consulSession, entryValue } from "./cells.js";
@@ -17,7 +17,7 @@ const CONSUL_HOLDERS = "/consul/~state/holders/";
  * @property {Content} holder
  * @property {Content} effect
  * @property {Base64[]} keys The keys that the user must be allowed to write.
- * @property {object} txn
+ * @property {{compare: object[], success: object[]}} txn Only its first operation is essential.
  */
 
 /** @type {(key: Base64, mod_revision?: Int64) => object} */
@@ -53,7 +53,11 @@ export function consulRelease(lock) {
 /** @param {{release: Release, onReleased: () => void, onClose: () => void}} props */
 export function ReleaseDialog({ release, onReleased, onClose }) {
   const submit = async () => {
-    const { succeeded } = await call("Txn", release.txn);
+    const { succeeded } = await call("Txn", release.txn).catch((error) => {
+      if (!hasCode(error, Code.resourceExhausted)) throw error;
+      // A full store accepts only deletions.
+      return call("Txn", { ...release.txn, success: release.txn.success.slice(0, 1) });
+    });
     if (!succeeded) throw new Error("This holder's key has changed or is gone, so this attempt released nothing.");
     onReleased();
   };

@@ -29,6 +29,16 @@ function exposedPrefix(entry) {
 }
 
 /**
+ * Returns the lease of a record's check, which lasts for decades, unless other keys share it.
+ * @type {(check: KeyRange, record: KeyRange) => Promise<Int64 | undefined>}
+ */
+async function ownLease(check, record) {
+  const id = (await call("Range", check)).kvs?.[0].lease;
+  const keys = id ? (await call("ListLeases", { id })).leases?.[0].keys : undefined;
+  return keys?.every((key) => key === check.key || key === record.key) ? id : undefined;
+}
+
+/**
  * The instance's revision identifies the key that it comes from: a record under the service's own or exposed prefix, or
  * the check of a withdrawn record. The check is deleted too, because it would write the record again.
  * @type {(instance: ServiceInstance, permissions: ReturnType<typeof usePermissions>) => Promise<void>}
@@ -40,12 +50,15 @@ async function deleteRecord(instance, { mayRead, mayWrite }) {
   if (exposed) records.push(fromText(exposed + instance.id));
 
   for (const record of records) {
-    const keys = [only(record), only(CHECKS_PREFIX + record)].filter(mayWrite);
+    const check = only(CHECKS_PREFIX + record);
+    const keys = [only(record), check].filter(mayWrite);
+    const lease = keys.length === 2 && mayRead(check) && (await ownLease(check, only(record)));
     for (const source of keys.filter(mayRead)) {
       const { succeeded } = await call("Txn", {
         compare: [{ ...source, target: "MOD", result: "EQUAL", mod_revision: instance.mod_revision }],
         success: keys.map((key) => ({ request_delete_range: key })),
       });
+      if (succeeded && lease) await call("LeaseRevoke", { ID: lease });
       if (succeeded) return;
     }
   }

@@ -1,6 +1,6 @@
 // One service: its instances and their checks.
 
-import { badge, breadcrumbs, Card, emptyState, pageHeader, whenLoaded } from "../../components/layout.js";
+import { badge, breadcrumbs, Card, emptyState, notice, pageHeader, whenLoaded } from "../../components/layout.js";
 import { LongText } from "../../components/long-text.js";
 import { pager, table } from "../../components/table.js";
 import { showBytes } from "../../components/text.js";
@@ -12,6 +12,8 @@ import { usePermissions } from "../../lib/permissions.js";
 import { useQuery } from "../../lib/query.js";
 import { link } from "../../lib/router.js";
 import { useState } from "../../vendor/hooks.js";
+import { useTimeline } from "../timeline/card.js";
+import { crashLoopNotices, withdrawal } from "./crashes.js";
 import { DeregisterButton } from "./deregister.js";
 import { filterBar, isFiltered, loadMatches, noMatch, StaleNotice, TONES } from "./filter.js";
 import {
@@ -66,11 +68,17 @@ const loadInstances = (params) =>
 export function ServicePage({ params }) {
   const { name = "" } = params;
   const query = useQuery(name, () => loadInstances(params), { poll: true });
+  const timeline = useTimeline(name, { service: true });
   const prefix = `${name.replace(/[%/@]/g, encodeURIComponent)}/`;
   const { mayWrite } = usePermissions();
   const mayChange = [prefix, ALL_SERVICES].map(prefixRange).some(mayWrite);
   const [inDialog, setInDialog] = useState(/** @type {ServiceInstance | null} */ (null));
-  const none = emptyState("services", "No instances", "They were deregistered, or the service never had any.");
+  const [hasDeregistered, setHasDeregistered] = useState(false);
+  const onDeregistered = () => {
+    setHasDeregistered(true);
+    query.reload();
+  };
+  const none = emptyState("services", "No instances", "They have all gone, or the service never had any.");
 
   /** @param {ServiceInstance} instance */
   const offersMaintenance = (instance) =>
@@ -79,13 +87,13 @@ export function ServicePage({ params }) {
   const actions = (instance) => html`
     <div class="actions">
       ${offersMaintenance(instance) && html`<${MaintenanceButton} instance=${instance} onOpen=${() => setInDialog(instance)} />`}
-      ${!instance.absence && html`<${DeregisterButton} instance=${instance} onDone=${query.reload} />`}
+      ${!instance.absence && html`<${DeregisterButton} instance=${instance} onDone=${onDeregistered} />`}
     </div>`;
   /** @type {import("../../components/table.js").Column<ServiceInstance>[]} */
   const columns = [
     { title: "Instance", cell: identity },
     { title: "Health", kind: "wide", cell: healthCell },
-    { title: "Checks", kind: "wide", cell: checkList },
+    { title: "Checks", kind: "wide", cell: (instance) => [checkList(instance), withdrawal(instance, timeline.recent)] },
     { title: "Tags", kind: "wide", cell: tagList },
   ];
   if (mayChange) columns.push({ title: "Actions", kind: "action", cell: actions });
@@ -95,6 +103,8 @@ export function ServicePage({ params }) {
   return html`
     ${pageHeader(showBytes(name), breadcrumbs([{ label: "All services", href: link("services") }]))}
     <${StaleNotice} />
+    ${crashLoopNotices(timeline.recent)}
+    ${hasDeregistered && notice("good", "The instance was removed. If it is listed again, its client is still running and has registered it anew.")}
     <${Card}>
       ${filterBar("service", params, "Search IDs, addresses and tags")}
       ${whenLoaded(query, ({ rows, next }) => [
@@ -102,6 +112,7 @@ export function ServicePage({ params }) {
         pager("service", params, next),
       ])}
     <//>
+    ${timeline.card}
     ${inDialog && html`<${MaintenanceDialog} instance=${inDialog} onDone=${query.reload} onClose=${() => setInDialog(null)} />`}`;
 }
 

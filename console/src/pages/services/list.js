@@ -3,14 +3,15 @@
 import { icon } from "../../components/icon.js";
 import { badge, Card, command, emptyState, meter, pageHeader, whenLoaded } from "../../components/layout.js";
 import { pager, table } from "../../components/table.js";
-import { showText } from "../../components/text.js";
+import { showBytes, showText } from "../../components/text.js";
 import { call } from "../../lib/api.js";
-import { fromText } from "../../lib/bytes.js";
-import { useCluster } from "../../lib/cluster.js";
-import { count, plural } from "../../lib/format.js";
+import { fromBase64, fromText, toText } from "../../lib/bytes.js";
+import { useCluster, useMemberClock } from "../../lib/cluster.js";
+import { count, duration, plural } from "../../lib/format.js";
 import { html } from "../../lib/html.js";
 import { useQuery } from "../../lib/query.js";
 import { link } from "../../lib/router.js";
+import { endingsCard, endingTone, RECENT_MS, useEndings } from "../timeline/endings.js";
 import { filterBar, isFiltered, loadMatches, noMatch, StaleNotice, TONES } from "./filter.js";
 
 /** @param {ServiceSummary} service */
@@ -37,6 +38,21 @@ const loadServices = (params) =>
 /** @param {{params: Params}} props */
 export function ServicesPage({ params }) {
   const query = useQuery("services", () => loadServices(params), { poll: true });
+  const search = toText(params.search ?? "")?.toLowerCase() ?? "";
+  const endings = useEndings({ service: true }).filter(({ name }) =>
+    toText(fromBase64(name))?.toLowerCase().includes(search),
+  );
+  const now = useMemberClock()();
+  /**
+   * An instance that has crashed is soon in no count.
+   * @param {string} service
+   */
+  const recentLoss = (service) => {
+    const { last_end, last_ending } = endings.find(({ name }) => fromBase64(name) === fromText(service)) ?? {};
+    const ageMs = now - Number(last_end?.member_time_ms ?? last_end?.time_ms);
+    const tone = endingTone(last_ending);
+    return ageMs < RECENT_MS && tone !== "neutral" && badge(tone, `Lost an instance ${duration(ageMs)} ago`);
+  };
   const none = useCluster().overview.root
     ? emptyState(
         "services",
@@ -51,14 +67,19 @@ export function ServicesPage({ params }) {
     <${Card}>
       ${filterBar("services", params, "Search service names")}
       ${whenLoaded(query, ({ rows, next }) => [
-        rows.length > 0 ? serviceTable(rows, params) : isFiltered(params) ? noMatch(next) : none,
+        rows.length > 0 ? serviceTable(rows, params, recentLoss) : isFiltered(params) ? noMatch(next) : none,
         pager("services", params, next),
       ])}
-    <//>`;
+    <//>
+    ${!params.health && endingsCard(endings, "Services that lost an instance", serviceLink)}`;
 }
 
-/** @type {(services: ServiceSummary[], params: Params) => Content} */
-function serviceTable(services, params) {
+/** @param {Bytes} name */
+const serviceLink = (name) =>
+  html`<a class="entry" href=${link("service", { name })}>${icon("services")}${showBytes(name)}</a>`;
+
+/** @type {(services: ServiceSummary[], params: Params, recentLoss: (name: string) => Content) => Content} */
+function serviceTable(services, params, recentLoss) {
   const rows = services.map((service) => {
     const { name, passing = 0, warning = 0 } = service;
     const counts = healthCounts(service);
@@ -80,7 +101,11 @@ function serviceTable(services, params) {
       title: "Service",
       cell: (row) => html`<a class="entry" href=${row.href}>${icon("services")}${showText(row.name)}</a>`,
     },
-    { title: "Health", kind: "wide", cell: (row) => html`<div class="badges">${row.badges}</div>` },
+    {
+      title: "Health",
+      kind: "wide",
+      cell: (row) => html`<div class="badges">${row.badges}${recentLoss(row.name)}</div>`,
+    },
     {
       title: "Healthy instances",
       kind: "wide",

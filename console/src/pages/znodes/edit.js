@@ -85,7 +85,7 @@ export function NewZnodePage({ params: { path = "/" } }) {
   const inputs = ({ name }) => html`
     ${field("Name", "name", { defaultValue: name })}
     <p class="muted small">The znode will be persistent, and have its parent's ACL.</p>
-    <${Credentials} path=${path} permission="create" />`;
+    <${Credentials} path=${parentPath(childPath(path, name ?? ""))} permission="create" />`;
   /** @param {Fields} entered */
   const open = ({ name }) => navigate("znodes", { path: childPath(path, name) });
   return html`
@@ -95,7 +95,8 @@ export function NewZnodePage({ params: { path = "/" } }) {
 }
 
 /** @type {(path: Bytes, node: Znode) => Content} */
-export function deleteZnodeButton(path, { mzxid, ephemeral_owner }) {
+export function deleteZnodeButton(path, { mzxid, ephemeral_owner, num_children }) {
+  if (num_children) return html`<span class="muted small">To delete it, first delete its children.</span>`;
   /** @param {Fields} fields */
   const submit = (fields) =>
     editZnode("DELETE", path, { mzxid }, fields).then(() => navigate("znodes", { path: parentPath(path) }));

@@ -37,7 +37,7 @@ export function ZnodesPage({ params }) {
     const { node } = response;
     if (!node || info.read_only) return null;
     return html`
-      ${!node.num_children && !BUILT_IN.includes(path) && deleteZnodeButton(path, node)}
+      ${!BUILT_IN.includes(path) && deleteZnodeButton(path, node)}
       ${!node.ephemeral_owner && html`<a class="button" href=${link("new-znode", { path })}>New child</a>`}
       ${!BUILT_IN.includes(path) && html`<button class="primary" onClick=${() => setEdited(storedZnode(response))}>Edit</button>`}`;
   };
