@@ -59,10 +59,10 @@ test("a stale role page does not lower a permission unseen", async () => {
 });
 
 test("a user's page follows its roles, and warns of two mistakes", async () => {
-  await cluster.call("auth/user/add", { name: "newcomer", password: PASSWORD });
-  await tab.visit("user?name=newcomer");
+  await cluster.call("auth/user/add", { name: "dana", password: PASSWORD });
+  await tab.visit("user?name=dana");
   await tab.see("No roles");
-  await cluster.call("auth/user/grant", { user: "newcomer", role: "root" });
+  await cluster.call("auth/user/grant", { user: "dana", role: "root" });
   await tab.see("root", ".rows");
 
   await tab.click("Change password");

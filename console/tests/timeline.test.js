@@ -33,7 +33,7 @@ async function restart(...flags) {
   await until("the member is ready", async () => (await request(`${cluster.member.url}/readyz`)).status === 200);
 }
 
-test("a lock's page tells who held it and why that ended, also at one time", async () => {
+test("a lock's page shows its holders and the causes of their ends, also at one time", async () => {
   await assert.rejects(cluster.ctl(["lock", "scheduler", "--", "sh", "-c", "exit 3"]));
   await lockAs(cluster.member, "", "scheduler", { host: "app-2", pid: 977, program: MARKUP });
   const [{ lease }] = await keysUnder("scheduler/");

@@ -55,7 +55,7 @@ async function loadPage(params, mayRevert) {
   const widen = (shared) => (isPart ? directoriesOf(shared, params.separator).at(-1) : undefined);
   const scope = await chooseScope(keys, revision, widen, mayRevert);
 
-  // The list is ordered by name, so a long one may hide what has just been deleted.
+  // The list is ordered by name, so a long one may hide the latest deletion.
   const latest = isPart && !params.from ? await list(params, true) : undefined;
   latest?.deletions.sort((a, b) => Number(BigInt(b.revision) - BigInt(a.revision))).splice(LATEST_ENTRIES);
   const moments = await loadMoments([...deletions, ...(latest?.deletions ?? [])].map(({ revision }) => revision));

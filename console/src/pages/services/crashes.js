@@ -1,4 +1,4 @@
-// What a service's timeline says about its present state.
+// Explains a service's present state from its timeline.
 
 import { notice } from "../../components/layout.js";
 import { showText } from "../../components/text.js";

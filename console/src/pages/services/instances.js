@@ -104,7 +104,7 @@ export function ServicePage({ params }) {
     ${pageHeader(showBytes(name), breadcrumbs([{ label: "All services", href: link("services") }]))}
     <${StaleNotice} />
     ${crashLoopNotices(timeline.recent)}
-    ${hasDeregistered && notice("good", "The instance was removed. If it is listed again, its client is still running and has registered it anew.")}
+    ${hasDeregistered && notice("good", "The instance was removed. If it is still listed, its running client has registered it again.")}
     <${Card}>
       ${filterBar("service", params, "Search IDs, addresses and tags")}
       ${whenLoaded(query, ({ rows, next }) => [

@@ -1,4 +1,4 @@
-// Draws holders, instances and gaps as bars over time, latest first. Each row says in words what its bar shows.
+// Draws holders, instances and gaps as bars over time, latest first. Each row also describes its bar in words.
 
 import { showText } from "../../components/text.js";
 import { capitalize, dateTime, duration, plural } from "../../lib/format.js";
@@ -100,7 +100,7 @@ export function Bars({ timeline: { spans = [], gaps = [], now_ms }, periodMs, at
   /** @param {Row} row */
   const draw = (row) => {
     const { from, to } = extent(row);
-    // The cause stands at the bar's end, on the side that has more room.
+    // The cause stands at the bar's end, on the side that has more space.
     const place = to > 50 ? { marginRight: `${100 - to}%`, textAlign: "right" } : { marginLeft: `${to}%` };
     return html`
       <li class=${row.tone}>

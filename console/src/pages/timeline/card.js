@@ -1,4 +1,4 @@
-// The timeline of one lock or service: the choice of a time, and what the answer leaves out.
+// The timeline of one lock or service: the choice of a time, and the limits of the answer.
 
 import { Card, notice } from "../../components/layout.js";
 import { showText } from "../../components/text.js";

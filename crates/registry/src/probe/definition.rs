@@ -61,7 +61,7 @@ impl Definition {
         Duration::from_millis(self.timeout_ms)
     }
 
-    /// Names what is probed, without a URL's query, which may hold a secret.
+    /// Returns the address or URL, without a URL's query, which may hold a secret.
     pub(crate) fn target(&self) -> &str {
         let (ProbeKind::Http(target) | ProbeKind::Tcp(target) | ProbeKind::Grpc(target)) = &self.kind;
         target.split_once('?').map_or(target, |(start, _)| start)
