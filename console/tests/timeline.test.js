@@ -48,7 +48,7 @@ test("a lock's page shows its holders and the causes of their ends, also at one 
   assert.match(second, new RegExp(`app-2<img.*process 977.*From ${TIME} to .*\\d\\d:\\d\\d.*(Deleted|Revoked)`));
   assert.match(first, /conclavectl.*Program exited.*3/);
   assert.deepEqual([others, await tab.texts("main img")], [[], []]);
-  await tab.see(new RegExp(`Complete since ${TIME}.*Times are in UTC`, "s"), "footer");
+  await tab.see(/Complete since .*Times are in UTC/s, "footer");
 
   const later = Math.ceil(Date.now() / 1000) * 1000 + 1000;
   await until("that time has come", () => Date.now() > later);
@@ -77,6 +77,7 @@ test("a crash loop is critical, and its service keeps its page", async () => {
 
   await register(cluster, "shop", 0, "PASSING");
   await register(cluster, "retired", 0, "PASSING");
+  await cluster.call("conclave/registry/setcheck", { service: "retired", id: "retired-0", status: "CRITICAL" });
   await cluster.ctl(["service", "deregister", "retired", "retired-0"]);
   await tab.visit("services");
   await tab.see(/shop.*Lost an instance/, "tr");
@@ -111,7 +112,7 @@ test("gaps, summaries and clocks that disagree are named, and bars stand at thei
   assert.match(text, /1,204 changes/);
   assert.match(text, /app-2.*by this member's clock/);
   assert.match(text, /Unknown client.*From an unknown time \(revision 10\).*Cause unknown/);
-  await tab.see("apart from the gaps", "footer");
+  await tab.see(new RegExp(`Complete since ${TIME}, apart from the gaps`), "footer");
 
   const box = (selector) => tab.page.locator(".timeline li", { hasText: "app-1" }).locator(selector).boundingBox();
   const [track, bar] = [await box(".track"), await box(".bar")];

@@ -73,7 +73,10 @@ const latestFirst = (a, b) =>
 /** @param {{timeline: Responses["Timeline"], periodMs: number, atMs: number}} props */
 export function Bars({ timeline: { spans = [], gaps = [], now_ms }, periodMs, atMs }) {
   const [limit, setLimit] = useState(FIRST_ROWS);
-  const all = [...spans.map(spanRow), ...gaps.map(gapRow)].sort(latestFirst);
+  const shownGaps = gaps.filter(
+    ({ from, to }) => !atMs || ((timeOf(from) ?? 0) <= atMs && atMs <= (timeOf(to) ?? atMs)),
+  );
+  const all = [...spans.map(spanRow), ...shownGaps.map(gapRow)].sort(latestFirst);
   const rows = all.slice(0, limit);
   if (rows.length === 0) return null;
 

@@ -67,7 +67,7 @@ function explain(error) {
 const completeness = ({ complete_since, gaps, truncated }) => html`
   <footer class="muted">
     <span>
-      Complete since ${momentText(complete_since)}${gaps && ", apart from the gaps"}.
+      Complete since ${complete_since ? momentText(complete_since) : "the cluster was created"}${gaps && ", apart from the gaps"}.
       ${truncated && " There are too many entries, so the earliest are left out. Choose a time to see them."}
     </span>
     <span>Times are in ${Intl.DateTimeFormat().resolvedOptions().timeZone}.</span>

@@ -23,7 +23,7 @@ export function endingTone({ cause } = {}) {
 }
 
 /** @param {Ending} [ending] */
-export const endingText = (ending) => showText(capitalize(ending?.cause ? (ending.text ?? "") : "cause unknown"));
+export const endingText = ({ cause, text = "unknown" } = {}) => showText(cause ? capitalize(text) : `Cause ${text}`);
 
 /**
  * Returns the locks or services with an ending in the last day, latest first. A member without a journal has none.
@@ -53,6 +53,9 @@ export function endingsCard(names, title, linkTo) {
   return html`
     <${Card} title="${title} in the last 24 hours">
       ${rows}
-      ${names.length > LISTED_NAMES && html`<footer class="muted">These are the latest ${LISTED_NAMES}. Search for another by its name.</footer>`}
+      <footer class="muted">
+        A normal end within a minute of the start is not counted.
+        ${names.length > LISTED_NAMES && ` These are the latest ${LISTED_NAMES} names. Find another by typing it above.`}
+      </footer>
     <//>`;
 }
