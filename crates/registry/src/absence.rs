@@ -2,7 +2,7 @@
 //!
 //! Callers take every key under `SERVICE/` for an address, and the supervisor may have no permission outside that prefix.
 //! So the server stores the supervisor's report under its own prefix, on a lease that each report renews.
-//! In maintenance, the report has no lease and outlives the supervisor, so that the next one finds the maintenance.
+//! In maintenance, that lease lasts for days, so that the next supervisor finds the maintenance.
 //!
 //! The catalog never has these instances. Only the Registry API and the metrics add them, for operators.
 

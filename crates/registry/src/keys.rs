@@ -7,7 +7,7 @@
 //! | `conclave/registry/SERVICE/SUFFIX` | The registration of a managed instance |
 //! | `conclave/registry/_nodes/NAME` | The record of a node, under its name in lower case |
 //! | `conclave/heartbeats/SERVICE/SUFFIX/CHECK` | Empty. Attached to the lease of a TTL check |
-//! | `conclave/absent/SERVICE/SUFFIX` | A supervised program that has no endpoint record. Attached to its own lease, except in maintenance |
+//! | `conclave/absent/SERVICE/SUFFIX` | A supervised program that has no endpoint record. Attached to its own lease |
 //! | `conclave/services/SERVICE` | A further prefix that holds endpoint records of the service |
 //! | `conclave/checks/SERVICE/SUFFIX` | A check that a client defined directly |
 //!

@@ -41,6 +41,8 @@ use crate::{
 const MIN_LEASE_TTL_MS: i64 = 1_000;
 /// How long an absent instance stays visible after its last report.
 const ABSENCE_TTL_MS: i64 = 10_000;
+/// The same in maintenance, which must outlast a stop of the program, but not pile up for Pods that never return.
+const MAINTENANCE_TTL_MS: i64 = 72 * 3_600_000;
 const NO_LEASE: i64 = 0;
 
 pub(crate) struct Transaction<'a> {
@@ -117,20 +119,25 @@ impl<'a> Transaction<'a> {
         self.commit().await
     }
 
-    /// Stores the report of an absent instance and restarts its timer, or removes it. In maintenance, it has no timer.
+    /// Stores the report of an absent instance and restarts its timer, or removes it.
     pub(crate) async fn store_absent(mut self, next: Option<&Instance>) -> Result<Revision, RegistryError> {
         let key = self.key.under(ABSENT);
         let stored = self.read_and_guard(&key);
-        let former = stored.as_ref().filter(|kv| kv.lease != NO_LEASE).map(|kv| LeaseId(kv.lease));
+        let former = stored.as_ref().map(|kv| LeaseId(kv.lease));
+        let is_in_maintenance = next.is_some_and(|next| next.maintenance.is_some());
+        let ttl_ms = if is_in_maintenance { MAINTENANCE_TTL_MS } else { ABSENCE_TTL_MS };
 
-        let lease = match (next.filter(|next| next.maintenance.is_none()), former) {
+        let lease = match (next, former) {
             (None, _) => {
                 self.freed.extend(former);
                 NO_LEASE
             }
-            (Some(_), Some(former)) if self.handle.lease_renew(former).await?.is_some() => former.0,
+            (Some(_), Some(former)) if self.handle.lease_renew(former).await? == Some(ttl_ms) => former.0,
             _ if self.handle.stats().leases.load(Relaxed) >= self.max_leases => return Err(Error::TooManyLeases.into()),
-            _ => self.grant(None, ABSENCE_TTL_MS).await?.0,
+            _ => {
+                self.freed.extend(former);
+                self.grant(None, ttl_ms).await?.0
+            }
         };
         self.set(key, stored, next.map(store::encode), lease);
         self.commit().await

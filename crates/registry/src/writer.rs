@@ -136,6 +136,12 @@ impl Registry {
         started: Instant,
     ) -> Result<Revision, RegistryError> {
         let Write { key, change } = write;
+        // Any other report expires within seconds.
+        if matches!(change, Change::Deregister)
+            && absence::without_record(view, key).is_some_and(|absent| absent.maintenance.is_some())
+        {
+            return self.store_absent(handle, view, key, None, started).await;
+        }
         if let Change::Maintenance(reason) = change
             && let Some(absent) = absence::without_record(view, key)
         {

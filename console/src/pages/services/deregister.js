@@ -67,12 +67,12 @@ async function deleteRecord(instance, { mayRead, mayWrite }) {
 
 /** @param {{instance: ServiceInstance, onDone: () => void}} props */
 export function DeregisterButton({ instance, onDone }) {
-  const { service, id, node, managed } = instance;
+  const { service, id, node, managed, absence } = instance;
   const permissions = usePermissions();
   if (!managed && !permissions.mayWrite(only(recordKey(instance)))) return null;
 
   const submit = () =>
-    (managed ? call("Deregister", { service, id, node }) : deleteRecord(instance, permissions)).then(onDone);
+    (managed || absence ? call("Deregister", { service, id, node }) : deleteRecord(instance, permissions)).then(onDone);
   return html`
     <${FormButton} action="Deregister" danger onSubmit=${submit}>
       <p>This removes <code>${showText(id)}</code>${node && html` on <code>${showText(node)}</code>`} and its checks.</p>

@@ -87,7 +87,7 @@ export function ServicePage({ params }) {
   const actions = (instance) => html`
     <div class="actions">
       ${offersMaintenance(instance) && html`<${MaintenanceButton} instance=${instance} onOpen=${() => setInDialog(instance)} />`}
-      ${!instance.absence && html`<${DeregisterButton} instance=${instance} onDone=${onDeregistered} />`}
+      ${(!instance.absence || instance.health === "MAINTENANCE") && html`<${DeregisterButton} instance=${instance} onDone=${onDeregistered} />`}
     </div>`;
   /** @type {import("../../components/table.js").Column<ServiceInstance>[]} */
   const columns = [

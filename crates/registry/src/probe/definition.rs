@@ -61,10 +61,13 @@ impl Definition {
         Duration::from_millis(self.timeout_ms)
     }
 
-    /// Returns the address or URL, without a URL's query, which may hold a secret.
-    pub(crate) fn target(&self) -> &str {
+    /// Returns the address or URL, without a URL's user, password and query, which may be secret.
+    pub(crate) fn target(&self) -> String {
         let (ProbeKind::Http(target) | ProbeKind::Tcp(target) | ProbeKind::Grpc(target)) = &self.kind;
-        target.split_once('?').map_or(target, |(start, _)| start)
+        let (scheme, rest) = target.split_at(target.find("://").map_or(0, |at| at + "://".len()));
+        let rest = rest.split(['?', '#']).next().unwrap_or_default();
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        [scheme, authority.rsplit('@').next().unwrap_or_default(), path].concat()
     }
 
     /// Runs the probe once.

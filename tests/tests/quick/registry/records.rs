@@ -41,7 +41,7 @@ async fn plain_records_are_served_and_other_keys_are_left_alone() -> Result<()> 
     let output = async || anyhow::Ok(client.registry().instances("web").await?[0].checks[0].output.clone());
     assert_eq!(output().await?, "the health check of 127.0.0.1:81 is not passing");
 
-    let check = format!(r#"{{"http":"http://127.0.0.1:81/health?token=secret","record":{ETCD_RECORD}}}"#);
+    let check = format!(r#"{{"http":"http://user:secret@127.0.0.1:81/health?token=secret","record":{ETCD_RECORD}}}"#);
     client.put("conclave/checks/web/x", check).await?;
     client.put("web/x", ETCD_RECORD).await?;
     assert_eq!(output().await?, "the health check of http://127.0.0.1:81/health passes");

@@ -177,7 +177,8 @@ async fn maintenance_outlives_the_command() -> Result<()> {
     run(&ctl, "service maintenance web 127.0.0.1:1 --reason=heap-dump")?;
     failing.signal(Signal::TERM)?;
     failing.exit_code()?;
-    assert_eq!(client.list(&Keys::prefix("conclave/absent/")).await?.kvs[0].lease, 0);
+    let lease = client.list(&Keys::prefix("conclave/absent/")).await?.kvs[0].lease;
+    wait_for_output(&ctl, &format!("lease timetolive {lease:x}"), "TTL(259200s)").await?;
 
     // These programs are ready before their commands have anything to report.
     let ready = || Running::start(&server, &[&args[..], &["--no-wait"]].concat(), "exec sleep 600");
@@ -191,7 +192,13 @@ async fn maintenance_outlives_the_command() -> Result<()> {
 
     run(&ctl, "service maintenance web 127.0.0.1:1 --disable")?;
     wait_for_keys(&client, "web/", 1).await?;
-    wait_for_keys(&client, "conclave/absent/", 0).await.map(drop)
+    wait_for_keys(&client, "conclave/absent/", 0).await?;
+
+    // This program never returns.
+    client.report_absence("web", &Record::new("b:1"), Absence::Failing, "hung", Some(String::new())).await?;
+    run(&ctl, "service deregister web b:1")?;
+    ensure!(client.list(&Keys::prefix("conclave/absent/")).await?.kvs.is_empty());
+    Ok(())
 }
 
 #[tokio::test]
