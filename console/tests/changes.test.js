@@ -365,7 +365,7 @@ test("a user is offered only the actions that its roles allow", async () => {
   for (const [route, text, actions] of views) {
     await tab.visit(route);
     await tab.see(text, "main");
-    assert.deepEqual(await tab.texts("main .actions > *"), actions, route);
+    assert.deepEqual(await tab.texts("main .actions > :not(select, label)"), actions, route);
   }
   await ctl("role grant-permission app --prefix readwrite */");
   await tab.click("Deregister");
