@@ -67,7 +67,8 @@ test("a proxy's own credentials do not disturb a cluster without authentication"
 });
 
 test("read-only mode rejects every method that is not a read", async () => {
-  const reads = /^(Authenticate|Overview|Activity|Range|Watch|Znodes|UserOptions|List\w+|\w+List|\w+Get)$/;
+  const reads =
+    /^(Authenticate|Overview|Activity|Range|Watch|Znodes|UserOptions|Timeline|RevisionTimes|List\w+|\w+List|\w+Get)$/;
   for (const method of METHODS.filter((name) => !reads.test(name)))
     assert.match((await call(readOnly, method)).body, /read-only/, method);
   for (const method of ["Put", "kv/put", "MemberRemove", "txn"])
