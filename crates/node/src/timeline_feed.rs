@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - Filling never waits for the journal, and the queue holds at most 8 MiB. What does not fit becomes a
+//! - Filling never waits for the journal, and the queue holds at most 8 MiB. The excess becomes a
 //!   [`Gap`] (`tests::timeline_feed`).
 //! - Entries and gaps are in log order, and account for every revision that this process has applied.
 
@@ -51,7 +51,7 @@ pub struct AppliedEntry {
     pub facts: Option<Box<Facts>>,
 }
 
-/// What a successful entry did to leases and leased keys.
+/// The effects of a successful entry on leases and leased keys.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Facts {
     /// `None` if the proposer is of an earlier version, has its timeline off, or had nothing to say.
@@ -99,7 +99,7 @@ pub struct TimelineFeed {
 struct Queue {
     items: Vec<Item>,
     bytes: usize,
-    /// What was dropped since the queue became full. It follows `items`.
+    /// The entries that were dropped since the queue became full. They follow `items`.
     overflow: Option<Gap>,
     is_closed: bool,
 }
@@ -118,8 +118,8 @@ impl TimelineFeed {
 
     /// Lets items gather for `time`, or until the queue is half full or closed.
     pub fn gather(&self, time: Duration) {
-        let has_room = |queue: &mut Queue| !queue.is_half_full() && !queue.is_closed;
-        drop(self.has_items.wait_timeout_while(lock(&self.queue), time, has_room));
+        let can_wait = |queue: &mut Queue| !queue.is_half_full() && !queue.is_closed;
+        drop(self.has_items.wait_timeout_while(lock(&self.queue), time, can_wait));
     }
 
     /// Empties the queue.

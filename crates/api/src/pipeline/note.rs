@@ -1,4 +1,4 @@
-//! Tells the timeline who sent a write, and why.
+//! Gives the timeline the sender and the reason of a write.
 //!
 //! A write that can grant a lease or delete a key gets a *note* with its sender. One that only puts keys gets none.
 

@@ -22,7 +22,7 @@ pub const SINCE_ELECTION: &str = "since a change of leader";
 
 /// Limits each text of a note, so that it adds less than 2 KiB to a request.
 pub(crate) const MAX_TEXT_BYTES: usize = 255;
-/// A larger entry gets no note, so that a note never takes an entry past what the members accept.
+/// A larger entry gets no note, so that a note never takes an entry past the members' size limit.
 const MAX_NOTED_ENTRY_BYTES: usize = LEVEL_1_ENTRY_BYTES / 2;
 
 /// Returns an ending as a note states it.

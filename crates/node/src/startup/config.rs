@@ -107,7 +107,7 @@ pub struct NodeConfig {
     pub slow_apply_ms: u64,
     /// How long an unused simple token stays valid.
     pub token_ttl_ms: u64,
-    /// Receives what the timeline records. Without it, this member adds no notes to its entries either.
+    /// Receives the timeline's facts. Without it, this member adds no notes to its entries either.
     pub timeline: Option<Arc<TimelineFeed>>,
 }
 

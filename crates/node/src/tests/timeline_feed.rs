@@ -1,4 +1,4 @@
-//! Tests what reaches the timeline's feed, and its bounds.
+//! Tests the contents and bounds of the timeline's feed.
 
 use std::{sync::Arc, time::Duration};
 
