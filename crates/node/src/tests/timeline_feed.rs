@@ -121,7 +121,7 @@ fn a_grant_names_its_owner_and_an_expiry_its_cause() {
         if facts.len() >= 2 {
             break;
         }
-        std::thread::sleep(Duration::from_millis(10));
+        feed.gather(Duration::from_millis(10));
     }
     let [granted, expired] = &facts[..] else { panic!("{facts:?}") };
     assert_eq!(granted.granted, [LeaseId(5)]);
