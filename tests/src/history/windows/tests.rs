@@ -177,13 +177,13 @@ fn read(from: &str, to: &str, found: &[&str], called: Time, returned: Time) -> O
 
 #[test]
 fn only_valid_histories_are_linearizable() {
-    check_histories_and_mutations(0..300);
+    check_histories_and_mutations(0..100);
 }
 
 #[test]
 #[ignore = "long: 10,000 histories"]
 fn only_valid_histories_are_linearizable_in_many_seeds() {
-    check_histories_and_mutations(300..10_300);
+    check_histories_and_mutations(100..10_300);
 }
 
 fn check_histories_and_mutations(seeds: std::ops::Range<u64>) {
@@ -212,16 +212,26 @@ fn check_histories_and_mutations(seeds: std::ops::Range<u64>) {
 /// Covers requests that cross window edges, and old writes with unknown outcome.
 #[test]
 fn long_histories_are_checked_in_windows() {
+    check_long_histories(3);
+}
+
+#[test]
+#[ignore = "long: 20 long histories"]
+fn long_histories_are_checked_in_windows_in_many_seeds() {
+    check_long_histories(20);
+}
+
+fn check_long_histories(seeds: u64) {
     let mut rejected = 0;
-    for seed in 0..20 {
+    for seed in 0..seeds {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut ops = valid(10 * WINDOW, &mut rng).ops;
         let windows = check(&ops).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
         assert!(windows > 10, "{windows} windows");
         let (_, lie) = MUTATIONS[rng.random_range(0..MUTATIONS.len())];
-        rejected += usize::from(lie(&mut ops, &mut rng).is_some() && check(&ops).is_err());
+        rejected += u64::from(lie(&mut ops, &mut rng).is_some() && check(&ops).is_err());
     }
-    assert!(rejected > 15, "only {rejected} of 20 falsified long histories were rejected");
+    assert!(4 * rejected > 3 * seeds, "only {rejected} of {seeds} falsified long histories were rejected");
 }
 
 /// Both deletes cross an edge of the window that has the last read, and only the second explains that read.

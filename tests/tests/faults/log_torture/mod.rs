@@ -25,9 +25,20 @@ fn seeds(default: u64) -> std::ops::Range<u64> {
 
 #[test]
 fn the_log_matches_the_model_across_random_crashes() {
+    run_random_scripts(seeds(400));
+}
+
+#[test]
+#[ignore = "long: 2,000 scripts, and every call of 12 more"]
+fn the_log_survives_crashes_in_many_seeds() {
+    run_random_scripts(seeds(2_000));
+    crash_at_every_call(12);
+}
+
+fn run_random_scripts(seeds: std::ops::Range<u64>) {
     let mut sum = Counts::default();
     let mut tally = Tally::default();
-    for seed in seeds(2_000) {
+    for seed in seeds {
         let (counts, one) = random_script(seed);
         sum.power_losses += counts.power_losses;
         sum.lossy += counts.lossy;
@@ -127,8 +138,12 @@ fn run_until_fault(bench: &mut Bench, seed: u64, ops: u64) -> Option<Op> {
 
 #[test]
 fn the_log_survives_a_crash_at_every_call() {
+    crash_at_every_call(2);
+}
+
+fn crash_at_every_call(scripts: u64) {
     let mut points = 0;
-    for seed in 1..=12 {
+    for seed in 1..=scripts {
         let mut dry = Bench::new(16 * 1024);
         let before = dry.disk.calls();
         assert!(run_until_fault(&mut dry, seed, 120).is_none());
@@ -146,7 +161,7 @@ fn the_log_survives_a_crash_at_every_call() {
         }
     }
     println!("{points} calls, 4 outcomes each");
-    assert!(points >= 5_000, "the scripts shrank");
+    assert!(points >= 5_000 * scripts / 12, "the scripts shrank");
 }
 
 /// The next start completes an interrupted first start.
