@@ -981,7 +981,7 @@ type ReportAbsenceRequest struct {
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The value that it would have.
 	Record []byte `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`
-	// Leave it unspecified to remove the report.
+	// Leave it unspecified to remove the report. That of an instance in maintenance stays until the instance has a record.
 	Absence Absence `protobuf:"varint,3,opt,name=absence,proto3,enum=conclave.v1.Absence" json:"absence,omitempty"`
 	// Truncated to 1,024 bytes.
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`

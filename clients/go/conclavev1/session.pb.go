@@ -162,7 +162,9 @@ func (x *Beat) GetNumber() uint64 {
 
 // Ends the session and deletes its keys.
 type Close struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Unset means that the client released its locks and instances normally.
+	Reason        *EndReason `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -197,6 +199,115 @@ func (*Close) Descriptor() ([]byte, []int) {
 	return file_conclave_v1_session_proto_rawDescGZIP(), []int{2}
 }
 
+func (x *Close) GetReason() *EndReason {
+	if x != nil {
+		return x.Reason
+	}
+	return nil
+}
+
+// Why a client gives up its locks or instances. Readers of their timeline see the first 255 bytes of the text.
+type EndReason struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Types that are valid to be assigned to Kind:
+	//
+	//	*EndReason_ProgramExited
+	//	*EndReason_ProgramKilled
+	//	*EndReason_FailedCheck
+	Kind          isEndReason_Kind `protobuf_oneof:"kind"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndReason) Reset() {
+	*x = EndReason{}
+	mi := &file_conclave_v1_session_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndReason) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndReason) ProtoMessage() {}
+
+func (x *EndReason) ProtoReflect() protoreflect.Message {
+	mi := &file_conclave_v1_session_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndReason.ProtoReflect.Descriptor instead.
+func (*EndReason) Descriptor() ([]byte, []int) {
+	return file_conclave_v1_session_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *EndReason) GetKind() isEndReason_Kind {
+	if x != nil {
+		return x.Kind
+	}
+	return nil
+}
+
+func (x *EndReason) GetProgramExited() string {
+	if x != nil {
+		if x, ok := x.Kind.(*EndReason_ProgramExited); ok {
+			return x.ProgramExited
+		}
+	}
+	return ""
+}
+
+func (x *EndReason) GetProgramKilled() string {
+	if x != nil {
+		if x, ok := x.Kind.(*EndReason_ProgramKilled); ok {
+			return x.ProgramKilled
+		}
+	}
+	return ""
+}
+
+func (x *EndReason) GetFailedCheck() string {
+	if x != nil {
+		if x, ok := x.Kind.(*EndReason_FailedCheck); ok {
+			return x.FailedCheck
+		}
+	}
+	return ""
+}
+
+type isEndReason_Kind interface {
+	isEndReason_Kind()
+}
+
+type EndReason_ProgramExited struct {
+	// The program that they were held for exited by itself, as in "exit code 3".
+	ProgramExited string `protobuf:"bytes,1,opt,name=program_exited,json=programExited,proto3,oneof"`
+}
+
+type EndReason_ProgramKilled struct {
+	// That program was killed, as in "signal 9".
+	ProgramKilled string `protobuf:"bytes,2,opt,name=program_killed,json=programKilled,proto3,oneof"`
+}
+
+type EndReason_FailedCheck struct {
+	// It failed a health check, as in "HTTP status 503".
+	FailedCheck string `protobuf:"bytes,3,opt,name=failed_check,json=failedCheck,proto3,oneof"`
+}
+
+func (*EndReason_ProgramExited) isEndReason_Kind() {}
+
+func (*EndReason_ProgramKilled) isEndReason_Kind() {}
+
+func (*EndReason_FailedCheck) isEndReason_Kind() {}
+
 // The status of a session.
 type HoldResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -216,7 +327,7 @@ type HoldResponse struct {
 
 func (x *HoldResponse) Reset() {
 	*x = HoldResponse{}
-	mi := &file_conclave_v1_session_proto_msgTypes[3]
+	mi := &file_conclave_v1_session_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -228,7 +339,7 @@ func (x *HoldResponse) String() string {
 func (*HoldResponse) ProtoMessage() {}
 
 func (x *HoldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_session_proto_msgTypes[3]
+	mi := &file_conclave_v1_session_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -241,7 +352,7 @@ func (x *HoldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HoldResponse.ProtoReflect.Descriptor instead.
 func (*HoldResponse) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_session_proto_rawDescGZIP(), []int{3}
+	return file_conclave_v1_session_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *HoldResponse) GetHeader() *ResponseHeader {
@@ -292,8 +403,14 @@ const file_conclave_v1_session_proto_rawDesc = "" +
 	"\bdelay_ms\x18\x05 \x01(\x03R\adelayMs\x12*\n" +
 	"\x11ends_with_promise\x18\x06 \x01(\bR\x0fendsWithPromise\"\x1e\n" +
 	"\x04Beat\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number\"\a\n" +
-	"\x05Close\"\xa0\x01\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\"7\n" +
+	"\x05Close\x12.\n" +
+	"\x06reason\x18\x01 \x01(\v2\x16.conclave.v1.EndReasonR\x06reason\"\x8a\x01\n" +
+	"\tEndReason\x12'\n" +
+	"\x0eprogram_exited\x18\x01 \x01(\tH\x00R\rprogramExited\x12'\n" +
+	"\x0eprogram_killed\x18\x02 \x01(\tH\x00R\rprogramKilled\x12#\n" +
+	"\ffailed_check\x18\x03 \x01(\tH\x00R\vfailedCheckB\x06\n" +
+	"\x04kind\"\xa0\x01\n" +
 	"\fHoldResponse\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.conclave.v1.ResponseHeaderR\x06header\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x03R\asession\x12\x12\n" +
@@ -314,21 +431,23 @@ func file_conclave_v1_session_proto_rawDescGZIP() []byte {
 	return file_conclave_v1_session_proto_rawDescData
 }
 
-var file_conclave_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_conclave_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_conclave_v1_session_proto_goTypes = []any{
 	(*Open)(nil),           // 0: conclave.v1.Open
 	(*Beat)(nil),           // 1: conclave.v1.Beat
 	(*Close)(nil),          // 2: conclave.v1.Close
-	(*HoldResponse)(nil),   // 3: conclave.v1.HoldResponse
-	(*ResponseHeader)(nil), // 4: conclave.v1.ResponseHeader
+	(*EndReason)(nil),      // 3: conclave.v1.EndReason
+	(*HoldResponse)(nil),   // 4: conclave.v1.HoldResponse
+	(*ResponseHeader)(nil), // 5: conclave.v1.ResponseHeader
 }
 var file_conclave_v1_session_proto_depIdxs = []int32{
-	4, // 0: conclave.v1.HoldResponse.header:type_name -> conclave.v1.ResponseHeader
-	1, // [1:1] is the sub-list for method output_type
-	1, // [1:1] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	3, // 0: conclave.v1.Close.reason:type_name -> conclave.v1.EndReason
+	5, // 1: conclave.v1.HoldResponse.header:type_name -> conclave.v1.ResponseHeader
+	2, // [2:2] is the sub-list for method output_type
+	2, // [2:2] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_conclave_v1_session_proto_init() }
@@ -337,13 +456,18 @@ func file_conclave_v1_session_proto_init() {
 		return
 	}
 	file_conclave_v1_header_proto_init()
+	file_conclave_v1_session_proto_msgTypes[3].OneofWrappers = []any{
+		(*EndReason_ProgramExited)(nil),
+		(*EndReason_ProgramKilled)(nil),
+		(*EndReason_FailedCheck)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_conclave_v1_session_proto_rawDesc), len(file_conclave_v1_session_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from conclave.v1 import header_pb2 as conclave_dot_v1_dot_header__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19\x63onclave/v1/session.proto\x12\x0b\x63onclave.v1\x1a\x18\x63onclave/v1/header.proto\"v\n\x04Open\x12\x0f\n\x07session\x18\x01 \x01(\x03\x12\x0e\n\x06stream\x18\x02 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x03\x12\x10\n\x08grace_ms\x18\x04 \x01(\x03\x12\x10\n\x08\x64\x65lay_ms\x18\x05 \x01(\x03\x12\x19\n\x11\x65nds_with_promise\x18\x06 \x01(\x08\"\x16\n\x04\x42\x65\x61t\x12\x0e\n\x06number\x18\x01 \x01(\x04\"\x07\n\x05\x43lose\"z\n\x0cHoldResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\x12\x0f\n\x07session\x18\x02 \x01(\x03\x12\x0c\n\x04\x62\x65\x61t\x18\x03 \x01(\x04\x12\x0f\n\x07safe_ms\x18\x04 \x01(\x03\x12\r\n\x05\x65nded\x18\x05 \x01(\x08\x42g\n\x0f\x64\x65v.conclave.v1B\x0cSessionProtoP\x01Z6github.com/conclave-dev/conclave/clients/go/conclavev1\xaa\x02\x0b\x43onclave.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19\x63onclave/v1/session.proto\x12\x0b\x63onclave.v1\x1a\x18\x63onclave/v1/header.proto\"v\n\x04Open\x12\x0f\n\x07session\x18\x01 \x01(\x03\x12\x0e\n\x06stream\x18\x02 \x01(\x04\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x03\x12\x10\n\x08grace_ms\x18\x04 \x01(\x03\x12\x10\n\x08\x64\x65lay_ms\x18\x05 \x01(\x03\x12\x19\n\x11\x65nds_with_promise\x18\x06 \x01(\x08\"\x16\n\x04\x42\x65\x61t\x12\x0e\n\x06number\x18\x01 \x01(\x04\"/\n\x05\x43lose\x12&\n\x06reason\x18\x01 \x01(\x0b\x32\x16.conclave.v1.EndReason\"_\n\tEndReason\x12\x18\n\x0eprogram_exited\x18\x01 \x01(\tH\x00\x12\x18\n\x0eprogram_killed\x18\x02 \x01(\tH\x00\x12\x16\n\x0c\x66\x61iled_check\x18\x03 \x01(\tH\x00\x42\x06\n\x04kind\"z\n\x0cHoldResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\x12\x0f\n\x07session\x18\x02 \x01(\x03\x12\x0c\n\x04\x62\x65\x61t\x18\x03 \x01(\x04\x12\x0f\n\x07safe_ms\x18\x04 \x01(\x03\x12\r\n\x05\x65nded\x18\x05 \x01(\x08\x42g\n\x0f\x64\x65v.conclave.v1B\x0cSessionProtoP\x01Z6github.com/conclave-dev/conclave/clients/go/conclavev1\xaa\x02\x0b\x43onclave.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,7 +38,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BEAT']._serialized_start=188
   _globals['_BEAT']._serialized_end=210
   _globals['_CLOSE']._serialized_start=212
-  _globals['_CLOSE']._serialized_end=219
-  _globals['_HOLDRESPONSE']._serialized_start=221
-  _globals['_HOLDRESPONSE']._serialized_end=343
+  _globals['_CLOSE']._serialized_end=259
+  _globals['_ENDREASON']._serialized_start=261
+  _globals['_ENDREASON']._serialized_end=356
+  _globals['_HOLDRESPONSE']._serialized_start=358
+  _globals['_HOLDRESPONSE']._serialized_end=480
 # @@protoc_insertion_point(module_scope)
