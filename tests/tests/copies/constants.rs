@@ -25,7 +25,7 @@ const SHARED: &[&[(&str, &str)]] = &[
     ],
     &[("crates/api/src/lock_session/context.rs", "PLACE_BITS"), ("client/src/session/adapter/mod.rs", "PLACE_BITS")],
     &[
-        ("crates/registry/src/record.rs", "MAX_BYTES"),
+        ("crates/state/src/state/endings.rs", "MAX_RECORD_BYTES"),
         ("client/src/service/record.rs", "MAX_BYTES"),
         ("clients/go/record.go", "maxRecordBytes"),
         ("clients/python/conclave/_record.py", "_MAX_BYTES"),
