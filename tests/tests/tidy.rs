@@ -429,6 +429,37 @@ fn links_of_the_docs_resolve() {
     none("broken links", &broken);
 }
 
+/// Returns the anchors that the headings of a page get.
+fn anchors(page: &str) -> Vec<String> {
+    let headings = page.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#').trim());
+    let is_kept = |c: char| c.is_alphanumeric() || "-_".contains(c);
+    headings.map(|heading| heading.to_lowercase().replace(' ', "-").replace(|c| !is_kept(c), "")).collect()
+}
+
+/// Messages, help texts, alerts and comments name pages by their path, as in `docs/trust.md#results`.
+#[test]
+fn pages_that_the_code_names_exist() {
+    let (mut named, mut broken) = (0, Vec::new());
+    for path in ["rs", "go", "py", "js", "proto", "sh", "yaml", "tpl", "txt"].into_iter().flat_map(files) {
+        let text = fs::read_to_string(&path).expect("UTF-8");
+        let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"/._-#".contains(c));
+        for link in words.filter_map(|word| word.find("docs/").map(|start| word[start..].trim_end_matches('.'))) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            if Path::new(file).extension().is_none_or(|extension| extension != "md") {
+                continue;
+            }
+
+            named += 1;
+            let has_anchor = |page: String| anchor.is_empty() || anchors(&page).iter().any(|found| found == anchor);
+            if !fs::read_to_string(root().join(file)).is_ok_and(has_anchor) {
+                broken.push(format!("{}: {link}", relative(&path)));
+            }
+        }
+    }
+    assert!(named > 100, "only {named} pages are named");
+    none("missing pages or anchors", &broken);
+}
+
 #[test]
 fn tests_cited_in_the_docs_exist() {
     let pages = ["docs/guarantees.md", "docs/threat-model.md", "docs/internals/attacks.md"]
