@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use conclave_node::{
-    datadir::Identity,
+    datadir::{Identity, TIMELINE},
     handle::Handle,
     runtime::thread,
     timeline_feed::{Item, TimelineFeed},
@@ -75,7 +75,7 @@ impl Files {
         let origin = identity.origin.as_ref();
         let parts = [FORMAT, identity.cluster.0, identity.incarnation, origin.map_or(0, |origin| origin.unix_seconds)];
         let mut files = Self {
-            dir: data_dir.join("timeline"),
+            dir: data_dir.join(TIMELINE),
             journal: parts.into_iter().fold(0, |hash: u64, part| hash.rotate_left(17) ^ part),
             bytes,
             restored: origin.map(|origin| origin.began.0),

@@ -112,11 +112,14 @@ const RESERVED: &[&str] = &[
     "identity.copy",
     "known-peers",
     "known-peers.copy",
+    TIMELINE,
 ];
 /// Created by the file system in the root of a new volume.
 const IGNORED: &str = "lost+found";
 /// Directory of self-generated certificates (`--auto-tls`), which are needed before the member has an identity.
 pub const CERTIFICATES: &str = "fixtures";
+/// Directory of the timeline's journal.
+pub const TIMELINE: &str = "timeline";
 
 /// Why a data directory could not be opened. It is left unchanged.
 #[derive(Debug, thiserror::Error)]
