@@ -23,6 +23,8 @@ jobs:
       options: --privileged --init
     env:
       CONCLAVE_CACHE: /var/cache/conclave
+      # The hosted cache has no room for incremental data.
+      CARGO_INCREMENTAL: 0
       # The checkout belongs to the runner's user.
       GIT_CONFIG_COUNT: 1
       GIT_CONFIG_KEY_0: safe.directory
