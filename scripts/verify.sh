@@ -9,7 +9,7 @@ verify=(quick_ignored site_sample cluster single compat faults tools situation_s
 soak=(long_tests situations site ageing schedules simulator chaos power rot mutants crash_points differential judges kubernetes apiserver benchmarks packages semver fuzz sanitize)
 # Most suites wait for their servers, and leave much of the CPU idle. So two more lanes run beside them, each in the
 # order above. That order keeps the unit tests, which use every core, apart from the suites with the most threads.
-second_lane=(unit other_tests charts console)
+second_lane=(unit other_tests charts)
 # These have no timeouts, so they can run at low priority and take the CPU time that is left.
 third_lane=(simulator_sample doc_tests planted_copy dependencies lint)
 
