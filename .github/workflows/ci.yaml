@@ -23,7 +23,7 @@ jobs:
       options: --privileged --init
     env:
       CONCLAVE_CACHE: /var/cache/conclave
-      # The hosted cache has no room for incremental data.
+      # The hosted cache is too small for incremental data.
       CARGO_INCREMENTAL: 0
       # The checkout belongs to the runner's user.
       GIT_CONFIG_COUNT: 1
