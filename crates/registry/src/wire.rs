@@ -370,6 +370,7 @@ impl From<&Instance> for pb::ServiceInstance {
             health: pb::Health::from(instance.health()).into(),
             maintenance_reason: maintenance.unwrap_or_default().to_owned(),
             managed: instance.managed,
+            record_format: String::new(),
             mod_revision: instance.mod_revision,
             absence: match instance.absence {
                 None => pb::Absence::Unspecified.into(),
