@@ -55,7 +55,7 @@ fn ending(cause: Cause, detail: &str) -> Ending {
 }
 
 pub(crate) fn is_abnormal(ending: &Ending) -> bool {
-    !matches!(ending.cause(), Cause::Unknown | Cause::Released)
+    !matches!(ending.cause(), Cause::Unknown | Cause::Released | Cause::HandedOver)
 }
 
 /// Returns the ending with its text, and without the parts that only root may see.
@@ -72,6 +72,7 @@ pub(crate) fn for_reader(mut ending: Ending, is_root: bool) -> Ending {
         Cause::LeaseNotRenewed => "lease not renewed",
         Cause::Deleted => "deleted or revoked",
         Cause::Restore => "lease not renewed after a restore",
+        Cause::HandedOver => "handed over",
     }
     .to_owned();
 

@@ -22,7 +22,8 @@ use crate::Api;
 /// Returns the ending of the keys that a client gives up.
 pub(crate) fn ending_for(reason: Option<EndReason>) -> Rc<Ending> {
     Rc::new(match reason.and_then(|reason| reason.kind) {
-        None => ending(Cause::Released, ""),
+        None | Some(end_reason::Kind::HandedOver(false)) => ending(Cause::Released, ""),
+        Some(end_reason::Kind::HandedOver(true)) => ending(Cause::HandedOver, ""),
         Some(end_reason::Kind::ProgramExited(text)) => ending(Cause::ProgramExited, &text),
         Some(end_reason::Kind::ProgramKilled(text)) => ending(Cause::ProgramKilled, &text),
         Some(end_reason::Kind::FailedCheck(text)) => ending(Cause::FailedCheck, &text),
