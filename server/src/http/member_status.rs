@@ -69,6 +69,7 @@ fn local_sample(handle: &Handle, shared: &Shared) -> MemberSample {
         due_index: handle.due_index().0,
         draining: handle.is_draining(),
         anonymous_access: shared.admission.anonymous_access(&handle.read_view()),
+        refused_registrations: None,
     }
 }
 

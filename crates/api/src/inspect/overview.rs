@@ -65,6 +65,7 @@ pub(crate) async fn overview(api: &Api, message: Bytes, metadata: Metadata) -> R
         root: is_root,
         readable,
         writable,
+        blocked_locks: None,
         backups: if is_root { api.inspector.backups.newest_first() } else { Vec::new() },
     }))
 }
@@ -200,6 +201,7 @@ fn encode_details(sample: &pb::MemberSample, metrics: &Page) -> pb::MemberDetail
         reads: Some(timings(metrics, REQUESTS, READS)),
         writes: Some(timings(metrics, REQUESTS, WRITES)),
         syncs: Some(timings(metrics, "etcd_disk_wal_fsync_duration_seconds", &[NO_LABELS])),
+        refused_registrations: None,
     }
 }
 
