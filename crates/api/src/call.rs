@@ -489,6 +489,7 @@ impl Api {
             Method::InspectListDeletions => inspect::deletions::list(self, message, metadata).await,
             Method::InspectListLeases => inspect::leases::list(self, message, metadata).await,
             Method::InspectListLocks => inspect::locks::list(self, message, metadata).await,
+            Method::InspectListZnodeLocks => inspect::znode_locks::list(self, message).await,
             Method::InspectActivity => inspect::activity::report(self, message).await,
             Method::InspectTimeline => Box::pin(inspect::timeline::timeline(self, message, metadata)).await,
             Method::InspectListTimelines => Box::pin(inspect::timeline::list(self, message, metadata)).await,

@@ -16,9 +16,9 @@ use crate::{
 const MAX_ENTRIES: usize = 200;
 const MAX_EXAMINED_KEYS: usize = 50_000;
 const MAX_PATTERN_BYTES: usize = 256;
-const PREVIEW_BYTES: usize = 120;
+pub(super) const PREVIEW_BYTES: usize = 120;
 /// A larger value is not read for a preview.
-const MAX_PREVIEWED_BYTES: u64 = 16 << 10;
+pub(super) const MAX_PREVIEWED_BYTES: u64 = 16 << 10;
 
 pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
     let request: pb::ListKeysRequest = codec::decode(message)?;

@@ -40,7 +40,7 @@ const MAX_LOCKS_PER_LEASE: usize = 200;
 /// The most keys that one call reads from queues. `leases::walk` has a separate allowance for the keys of the leases.
 const MAX_EXAMINED_QUEUE_KEYS: usize = 2 * MAX_EXAMINED_KEYS;
 /// The most holders and waiters that are listed when the request names one lock.
-const MAX_QUEUE_ENTRIES: usize = 50;
+pub(super) const MAX_QUEUE_ENTRIES: usize = 50;
 /// The most keys whose clients one call asks the members for.
 const MAX_ASKED_KEYS: usize = 1_024;
 

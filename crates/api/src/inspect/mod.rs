@@ -18,6 +18,7 @@ pub(crate) mod locks;
 pub(crate) mod members;
 pub(crate) mod overview;
 pub(crate) mod timeline;
+pub(crate) mod znode_locks;
 
 use std::sync::Arc;
 

@@ -155,6 +155,7 @@ methods! {
         InspectListDeletions = "ListDeletions" Unary,
         InspectListLeases = "ListLeases" Unary,
         InspectListLocks = "ListLocks" Unary,
+        InspectListZnodeLocks = "ListZnodeLocks" Unary,
         InspectActivity = "Activity" Unary,
         InspectTimeline = "Timeline" Unary,
         InspectListTimelines = "ListTimelines" Unary,

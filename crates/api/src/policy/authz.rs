@@ -86,6 +86,7 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | AdminImportZnodes | AdminArchive | AdminLog | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete
         | UserChangePassword | UserGrantRole | UserRevokeRole | RoleAdd | RoleList | RoleDelete
         | RoleGrantPermission | RoleRevokePermission | AdminEditZnode | AdminUserOptions => Requirement::Root,
+        InspectListZnodeLocks => Requirement::Root,
     }
 }
 

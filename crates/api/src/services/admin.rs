@@ -142,6 +142,7 @@ pub(crate) fn info(api: &Api, message: Bytes, metadata: &Metadata) -> Result<Byt
         due_index: api.handle.due_index().0,
         expired_certificates: expired_certificates(api).map(str::to_owned).collect(),
         anonymous_access,
+        has_znodes: Some(api.handle.zk_tree().summary().nodes > 0),
         refused_registrations: None,
     };
     Ok(codec::encode(&response))

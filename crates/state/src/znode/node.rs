@@ -152,6 +152,12 @@ impl Node {
         }
     }
 
+    /// Returns the number of children ever created. A sequential child's number is below it.
+    #[must_use]
+    pub fn children_created(&self) -> i64 {
+        self.fields.children_created
+    }
+
     /// Returns the total length of the children's names.
     #[must_use]
     pub fn child_name_bytes(&self) -> usize {

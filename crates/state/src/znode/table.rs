@@ -247,6 +247,11 @@ pub(super) fn ephemerals(read: &impl Read, session: SessionId, from: &str) -> im
     scan(read, &from, &to, |key, _| split_numbered_key(key).1.to_owned())
 }
 
+/// Returns the paths of all ephemeral znodes, ordered by session.
+pub(super) fn all_ephemerals(read: &impl Read) -> impl Iterator<Item = String> {
+    scan(read, &[EPHEMERALS], &[EPHEMERALS + 1], |key, _| split_numbered_key(key).1.to_owned())
+}
+
 /// Returns the paths of the containers and TTL nodes that are due for deletion.
 pub(super) fn reapable(read: &impl Read, now_ms: i64) -> impl Iterator<Item = String> {
     // An emptied container is listed at time 0, which the exclusive bound must always cover.

@@ -167,6 +167,11 @@ impl Tree {
         paths
     }
 
+    /// Returns the paths of all ephemeral znodes, ordered by session.
+    pub fn all_ephemerals(&self) -> impl Iterator<Item = String> {
+        table::all_ephemerals(&self.view)
+    }
+
     /// Returns whether a session with this ID and password is open.
     #[must_use]
     pub fn has_session(&self, session: SessionId, password: &[u8]) -> bool {

@@ -429,6 +429,7 @@ fn inspection_and_znodes() -> Vec<Call> {
             Requirement::Keys(vec![need(Read, b"k/", b"k0")]),
         ),
         call(Method::InspectActivity, Requirement::Root),
+        call(Method::InspectListZnodeLocks, Requirement::Root),
         call(Method::AdminZnodes, Requirement::Root),
         Call { then: Some(bad_path), ..call(Method::AdminEditZnode, Requirement::Root) },
         Call { then: Some(no_user), ..call(Method::AdminUserOptions, Requirement::Root) },

@@ -112,6 +112,7 @@ pub(crate) fn is_read(method: Method, message: &Bytes) -> bool {
                 | Method::InspectListDeletions
                 | Method::InspectListLeases
                 | Method::InspectListLocks
+                | Method::InspectListZnodeLocks
                 | Method::InspectActivity
                 | Method::InspectTimeline
                 | Method::InspectListTimelines
@@ -141,6 +142,7 @@ fn fields(method: Method, body: Bytes) -> Result<Fields, Status> {
         }
         Method::AdminEditZnode => znode_edit_fields(codec::decode(body)?),
         Method::InspectListLocks => pick!(body, admin::ListLocksRequest, "prefix" Name prefix),
+        Method::InspectListZnodeLocks => pick!(body, admin::ListZnodeLocksRequest, "path" Text path),
         Method::InspectTimeline => pick!(body, admin::TimelineRequest, "name" Name name),
         Method::InspectListLeases => pick!(body, admin::ListLeasesRequest, "lease" Lease id),
         Method::LeaseGrant => pick!(body, pb::LeaseGrantRequest, "lease" Lease id, "ttl" Number ttl),
