@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Lints the shell, Python, Go and JavaScript files that scripts/lint-exempt does not list. Type-checks Python outside tests,
-# and the web console's source.
+# and the web console's source. scripts/applications.sh lints the applications of Go frameworks when it builds them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 linters=$(scripts/setup.sh linters)
@@ -15,5 +15,5 @@ files '*.sh' | xargs -r "$linters/shellcheck" --external-sources
 files '.github/workflows/*' | xargs -r "$actionlint" -shellcheck="$linters/shellcheck"
 files '*.py' | xargs -r "$linters/ruff" check --quiet --no-cache --force-exclude
 files '*.py' ':!*tests/*' ':!*_pb2.py' | xargs -r "$linters/mypy" --config-file=clients/python/pyproject.toml --cache-dir="$linters/../mypy-cache"
-files '*.go' | xargs -r dirname | sort -u | CGO_ENABLED=0 xargs -r -I{} "$go" -C {} vet -trimpath .
+files '*.go' ':!tests/foreign/go-zero' ':!tests/foreign/kitex' | xargs -r dirname | sort -u | CGO_ENABLED=0 xargs -r -I{} "$go" -C {} vet -trimpath .
 files '*.js' '*.mjs' ':!console/*' | xargs scripts/console.sh lint
