@@ -229,6 +229,11 @@ class InPlace(WithMember):
         self.until_reported(f"{RESOURCES}/conclaveusers/web", "True ")
 
     def back_up_and_damage(self) -> None:
+        def has_first_backup() -> bool:
+            backups = self.call("GET", f"{RESOURCES}/conclavebackups")["items"]
+            return any(backup.get("status", {}).get("phase") == "Succeeded" for backup in backups)
+
+        self.until("the schedule has stored its first backup", has_first_backup)
         self.ctl("put", "plan", "good")
         self.good = self.plugin("backup", "orders").split(":")[0]
         taken = now()
@@ -236,6 +241,8 @@ class InPlace(WithMember):
         self.until("the next second", lambda: now() > taken)
         self.before_damage = now()
         self.until("the next second", lambda: now() > self.before_damage)
+        # This backup has the same data, but is too late for that time. No report may name it.
+        self.plugin("backup", "orders")
 
         self.ctl("put", "plan", "bad")
         self.ctl("user", "add", "by-hand", "--no-password")

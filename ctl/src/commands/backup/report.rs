@@ -12,7 +12,10 @@ use conclave_offline::{inspect::StoppedMember, restore::Until};
 use conclave_state::bump;
 use serde_json::json;
 
-use super::{fetch::by_name, restore::Request};
+use super::{
+    fetch::by_name,
+    restore::{Request, requested_point},
+};
 use crate::failure::{Failure, code};
 
 /// A Pod's termination message holds 4 KiB, so the report lists only the users whose names fit into this many bytes.
@@ -41,7 +44,7 @@ pub(super) async fn write(
     let state = member.state(info_log_dir.path()).map_err(|error| unreadable(&error))?;
 
     let backup = match backup {
-        None if request.target.snapshot.is_none() => look_up(find_backup(location, request.name, &origin)).await,
+        None if request.target.snapshot.is_none() => look_up(find_backup(location, request, &origin)).await,
         known => known,
     };
     let time = match &backup {
@@ -69,10 +72,15 @@ async fn look_up<T>(lookup: impl Future<Output = Option<T>>) -> Option<T> {
 }
 
 /// Finds the backup from which an earlier run has restored the directory.
-async fn find_backup(location: &Location, name: Option<&str>, origin: &Origin) -> Option<Manifest> {
-    let precedes_data =
-        |backup: &Manifest| backup.cluster == format!("{:016x}", origin.cluster.0) && backup.index <= origin.index.0;
-    if let Some(name) = name {
+async fn find_backup(location: &Location, request: Request<'_>, origin: &Origin) -> Option<Manifest> {
+    // A backup from after the requested time has the same index if nothing was written between them.
+    let point = requested_point(request.target).unwrap_or(Until::End);
+    let precedes_data = |backup: &Manifest| {
+        backup.cluster == format!("{:016x}", origin.cluster.0)
+            && backup.index <= origin.index.0
+            && backup.is_before(point)
+    };
+    if let Some(name) = request.name {
         return by_name(location, name).await.ok().filter(precedes_data);
     }
     let inventory = Inventory::read(location).await.ok()?;

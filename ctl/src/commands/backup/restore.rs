@@ -180,7 +180,7 @@ pub(super) async fn choose(
 }
 
 /// Returns the point of the `--to-*` flag. The parser allows at most one of them.
-fn requested_point(target: &RestoreTarget) -> Option<Until> {
+pub(super) fn requested_point(target: &RestoreTarget) -> Option<Until> {
     let revision = target.to_revision.map(|revision| Until::Revision(Revision(revision)));
     let time = target.to_time.map(|time| Until::Time(time.timestamp_millis()));
     revision.or(time).or(target.to_index.map(Until::Index)).or(target.to_end.then_some(Until::End))
