@@ -115,7 +115,7 @@ case ${1:-} in
       python3 --version
       testing_guide go
       testing_guide python
-      find scripts/clients.sh clients \( -name __pycache__ -o -name '.*' \) -prune -o -type f -exec sha256sum {} + | LC_ALL=C sort
+      find scripts/clients.sh clients \( -path clients/node -o -name __pycache__ -o -name '.*' \) -prune -o -type f -exec sha256sum {} + | LC_ALL=C sort
     } | sha256sum | cut -c1-16)
     out=$(dirname "$tools")/client-packages-$digest
     if ! [ -e "$out/complete" ]; then

@@ -9,7 +9,8 @@
 #   scripts/foreign.sh etcdctl-3.4   Debian 12's etcd-client
 #   scripts/foreign.sh etcdctl-3.5   from the Go module proxy
 #   scripts/foreign.sh guide-go      what docs/clients/go shows, one of whose files is to be named to the program; so with
-#                                    guide-python, guide-java and guide-node
+#                                    guide-python and guide-java
+#   scripts/foreign.sh guide-node    the same for the program of docs/clients/node.md, with clients/node from `npm pack`
 #
 # Where something that it needs is not to be had, it prints what, and ends with code 69.
 set -euo pipefail
@@ -42,16 +43,11 @@ get_python() {
   run_by 'python/bin/python visit.py "$@"'
 }
 
-# What stands in this folder, with the packages that it asks for.
-node_with() {
+get_node() {
   has npm || without npm
-  find "$1" -maxdepth 1 -type f -exec cp -t "$work" {} +
+  find tests/foreign/node -maxdepth 1 -type f -exec cp -t "$work" {} +
   # No script of a package is run.
   (cd "$work" && npm install --silent --no-audit --no-fund --ignore-scripts) >&2
-}
-
-get_node() {
-  node_with tests/foreign/node
   run_by 'node visit.mjs "$@"'
 }
 
@@ -97,29 +93,36 @@ get_guide-java() {
   cp -r docs/clients/java/{pom.xml,src} "$work/"
   (cd "$work" && mvn -q -B compile dependency:copy-dependencies) >&2
   # These flags halve what a short run costs.
-  run_by 'java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -cp "target/classes:target/dependency/*" "$(basename "$1" .java)"'
+  run_by 'java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -cp "target/classes:target/dependency/*" "conclave.example.$(basename "$1" .java)"'
 }
 
 get_guide-node() {
-  node_with docs/clients/node
+  has npm || without npm
+  # The type checker reads this copy, which finds the dependencies in its parent directory.
+  cp -r clients/node "$work/source"
+  cp clients/node/tests/*.js "$work/"
+  awk '/^```/ { is_wanted = $0 == "```js"; next } is_wanted' "$page" | tee "$work/scheduler.js" >"$work/source/scheduler.js"
+  echo '{ "type": "module" }' >"$work/package.json"
+  (cd "$work" && npm install --silent --no-audit --no-fund --ignore-scripts "./$(npm pack --silent ./source)" @types/node@26) >&2
   run_by 'node "$1"'
 }
 
-client=${1:-} folder=tests/foreign/${1:-}
+client=${1:-} folder=tests/foreign/${1:-} page=
 case $client in
   python | node | rust | xds | etcdctl-3.4) ;;
   etcdctl-3.5) go=$(scripts/setup.sh oracle) ;;
   guide-go) go=$(scripts/setup.sh oracle) folder=docs/clients/go ;;
-  guide-python | guide-java | guide-node) folder=docs/clients/${client#guide-} ;;
+  guide-python | guide-java) folder=docs/clients/${client#guide-} ;;
+  guide-node) folder=clients/node page=docs/clients/node.md ;;
   *)
-    sed -n '2,14s/^# \{0,1\}//p' "$0" >&2
+    sed -n '2,15s/^# \{0,1\}//p' "$0" >&2
     exit 2
     ;;
 esac
 # Without what comes of running a program where it stands.
 # A client that is only fetched has no folder.
 [ -d "$folder" ] || folder=
-sources=$(find scripts/foreign.sh .python-version ${folder:+"$folder"} \( -name node_modules -o -name target -o -name __pycache__ -o -name venv \) -prune \
+sources=$(find scripts/foreign.sh .python-version ${folder:+"$folder"} ${page:+"$page"} \( -name node_modules -o -name target -o -name __pycache__ -o -name venv \) -prune \
   -o -type f -print | LC_ALL=C sort)
 name=$(xargs cat <<<"$sources" | sha256sum | cut -c1-16)
 out=$cache/foreign-$client-$name

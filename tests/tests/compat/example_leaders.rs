@@ -1,9 +1,11 @@
-//! Runs the Java and Node.js schedulers of `docs/clients`, whose `lead` must never let two leaders work.
+//! Runs the Java and Node.js schedulers of `docs/clients`, whose `lead` must never let two leaders work. The second one
+//! uses the package in `clients/node`.
 //!
 //! All candidates of a scenario append to one file, so its lines are in the order in which they happened. Most of each
 //! scenario is waiting, so the two languages run at the same time.
 
 use std::{
+    cell::Cell,
     fs::{self, File},
     path::{Path, PathBuf},
     process::Command,
@@ -15,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use conclave_client::{Client, Keys, Options};
 use conclave_tests::{
     client::wait_for_keys,
-    cluster::{Cluster, eventually},
+    cluster::{APP, Cluster, PASSWORD, eventually},
     process::{Kind, Process, Server, conclavectl, wait_for_text},
     proxy::Proxy,
 };
@@ -33,16 +35,19 @@ struct Race {
     file: &'static str,
     client: Client,
     log: NamedTempFile,
+    /// The candidates' `NAME:PASSWORD`.
+    login: Option<String>,
 }
 
 impl Race {
-    async fn new((launcher, file): (&Path, &'static str), url: String) -> Result<Self> {
-        let client = Options::new([url]).connect().await?;
-        Ok(Self { launcher: launcher.to_owned(), file, client, log: NamedTempFile::new()? })
+    async fn new((launcher, file): (&Path, &'static str), options: Options) -> Result<Self> {
+        let client = options.connect().await?;
+        Ok(Self { launcher: launcher.to_owned(), file, client, log: NamedTempFile::new()?, login: None })
     }
 
     fn spawn(&self, command: &mut Command) -> Result<Process> {
         let log = File::options().append(true).open(&self.log)?;
+        command.envs(self.login.iter().map(|login| ("ETCDCTL_USER", login)));
         Process::spawn_group(command.stdout(log.try_clone()?).stderr(log))
     }
 
@@ -50,8 +55,8 @@ impl Race {
         self.spawn(Command::new(&self.launcher).arg(self.file).env("ETCDCTL_ENDPOINTS", endpoints))
     }
 
-    fn start_lock(&self, url: &str) -> Result<Process> {
-        let arguments = ["--endpoints", url, "lock", "scheduler", "--", "sh", "-c", LOCKED_PROGRAM];
+    fn start_lock(&self, endpoints: &str, ttl: &str) -> Result<Process> {
+        let arguments = ["--endpoints", endpoints, "lock", "scheduler", "--ttl", ttl, "--", "sh", "-c", LOCKED_PROGRAM];
         self.spawn(Command::new(conclavectl()?).args(arguments))
     }
 
@@ -110,6 +115,25 @@ impl Race {
         .await
     }
 
+    /// Waits until the lease of the term with this token is renewed.
+    async fn wait_for_renewal(&self, token: i64) -> Result<()> {
+        let queue = self.client.list(&Keys::prefix(QUEUE)).await?.kvs;
+        let lease = queue.iter().find(|entry| entry.create_revision == token).context("the key is gone")?.lease;
+        let lowest = Cell::new(Duration::MAX);
+        eventually("a renewal", async || {
+            let remaining = self.client.lease_time_to_live(lease).await?.context("the lease has ended")?;
+            ensure!(remaining > lowest.replace(remaining), "{remaining:?} are left");
+            Ok(())
+        })
+        .await
+    }
+
+    fn check_none_stopped(&self) -> Result<()> {
+        let log = fs::read_to_string(&self.log)?;
+        ensure!(!log.contains("stopped with token"), "{log}");
+        Ok(())
+    }
+
     /// Checks that exactly these terms have worked, and that each had stopped before the next one began.
     fn check_terms(&self, expected: &[i64]) -> Result<()> {
         let log = fs::read_to_string(&self.log)?;
@@ -135,7 +159,7 @@ async fn in_both_languages(
 
 async fn cut_off(kind: Kind, example: (&Path, &'static str)) -> Result<()> {
     let server = Server::start(kind, &Default::default())?;
-    let race = Race::new(example, server.url()).await?;
+    let race = Race::new(example, Options::new([server.url()])).await?;
     let proxy = Proxy::start(0)?;
     proxy.set_target(server.client);
     let _isolated = race.start_example(&format!("http://{}", proxy.address))?;
@@ -158,15 +182,14 @@ async fn cut_off(kind: Kind, example: (&Path, &'static str)) -> Result<()> {
 async fn silent_member(kind: Kind, example: (&Path, &'static str)) -> Result<()> {
     let cluster = Cluster::bootstrap(kind, 3, &[]).await?;
     let raft_leader = cluster.leader().await?;
-    let race = Race::new(example, cluster.urls()[raft_leader].clone()).await?;
+    let race = Race::new(example, Options::new([cluster.urls()[raft_leader].clone()])).await?;
     let _leader = race.start_example(&cluster.urls().join(","))?;
     let first = race.leader().await?;
 
     cluster.server((raft_leader + 1) % 3)?.pause(true)?;
     race.outlast_lease(Duration::from_secs(10)).await?;
     race.check_terms(&[first])?;
-    let log = fs::read_to_string(&race.log)?;
-    ensure!(!log.contains("stopped"), "{log}");
+    race.check_none_stopped()?;
 
     // The leader's watch may be at the silent member.
     race.delete_key(first).await?;
@@ -175,10 +198,10 @@ async fn silent_member(kind: Kind, example: (&Path, &'static str)) -> Result<()>
 
 async fn beside_conclavectl(kind: Kind, example: (&Path, &'static str)) -> Result<()> {
     let server = Server::start(kind, &Default::default())?;
-    let race = Race::new(example, server.url()).await?;
+    let race = Race::new(example, Options::new([server.url()])).await?;
     let candidate = race.start_example(&server.url())?;
     let first = race.leader().await?;
-    let lock = race.start_lock(&server.url())?;
+    let lock = race.start_lock(&server.url(), "10")?;
     race.wait_for_standby().await?;
 
     race.delete_key_unnoticed(&candidate, first).await?;
@@ -190,6 +213,52 @@ async fn beside_conclavectl(kind: Kind, example: (&Path, &'static str)) -> Resul
     let third = race.leader_after(second).await?;
     lock.exit_status().await?;
     race.check_terms(&[first, second, third])
+}
+
+async fn rolling_restart_with_a_password(kind: Kind, example: (&Path, &'static str)) -> Result<()> {
+    let mut cluster = Cluster::bootstrap(kind, 3, &["--bcrypt-cost=4"]).await?;
+    cluster.enable_authentication().await?;
+    let mut race = Race::new(example, Options::new(cluster.urls()).user("root", PASSWORD)).await?;
+    race.login = Some(format!("{APP}:{PASSWORD}"));
+    let endpoints = cluster.urls().join(",");
+    let candidate = race.start_example(&endpoints)?;
+    let first = race.leader().await?;
+    let _lock = race.start_lock(&endpoints, "60")?;
+    race.wait_for_standby().await?;
+
+    for n in 0..3 {
+        cluster.stop(n).await?;
+        cluster.start_member(n).await?;
+    }
+    // Every member has forgotten the leader's token.
+    race.wait_for_renewal(first).await?;
+    race.check_none_stopped()?;
+
+    candidate.signal(Signal::TERM)?;
+    candidate.exit_status().await?;
+    let queue = race.client.list(&Keys::prefix(QUEUE)).await?.kvs;
+    ensure!(queue.iter().all(|entry| entry.create_revision != first), "the lock was not released");
+    let second = race.leader_after(first).await?;
+    race.check_terms(&[first, second])
+}
+
+async fn behind_other_keys(kind: Kind, example: (&Path, &'static str)) -> Result<()> {
+    let server = Server::start(kind, &Default::default())?;
+    let race = Race::new(example, Options::new([server.url()])).await?;
+    let _leader = race.start_example(&server.url())?;
+    let first = race.leader().await?;
+
+    // A service's record stands behind the leader, and ahead of the standby.
+    race.client.put("scheduler/record", "value").await?;
+    let status = race.start_example(&server.url())?.exit_status().await?;
+    let log = fs::read_to_string(&race.log)?;
+    let error = r#"the key "scheduler/record" is not a lock key, and blocks the lock "scheduler""#;
+    ensure!(!status.success() && log.contains(error), "{status}:\n{log}");
+
+    let queue = race.client.list(&Keys::prefix(QUEUE)).await?.kvs;
+    ensure!(queue.len() == 2, "the standby has not left the queue: {queue:?}");
+    race.check_none_stopped()?;
+    race.check_terms(&[first])
 }
 
 #[tokio::test]
@@ -208,9 +277,21 @@ async fn a_leader_and_conclavectl_lock_exclude_each_other_even_if_a_key_is_delet
 }
 
 #[tokio::test]
+async fn a_leader_with_a_password_keeps_its_term_through_a_rolling_restart() -> Result<()> {
+    in_both_languages(Kind::Conclave, rolling_restart_with_a_password).await
+}
+
+#[tokio::test]
+async fn a_candidate_fails_behind_a_key_that_is_no_lock_key() -> Result<()> {
+    in_both_languages(Kind::Conclave, behind_other_keys).await
+}
+
+#[tokio::test]
 #[ignore = "long: repeats every scenario, and waits for leases to expire"]
 async fn leaders_behave_alike_on_etcd() -> Result<()> {
     in_both_languages(Kind::Etcd, cut_off).await?;
     in_both_languages(Kind::Etcd, silent_member).await?;
+    in_both_languages(Kind::Etcd, rolling_restart_with_a_password).await?;
+    in_both_languages(Kind::Etcd, behind_other_keys).await?;
     in_both_languages(Kind::Etcd, beside_conclavectl).await
 }

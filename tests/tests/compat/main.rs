@@ -17,6 +17,7 @@ mod listeners;
 mod maintenance;
 mod metrics;
 mod monitoring;
+mod node_package;
 mod procedures;
 mod programs;
 mod release;

@@ -129,9 +129,7 @@ fn guide(language: &str, files: [&str; 4]) -> Result<()> {
         let server = secure(kind, certs.flags("", &certs.good, true))?;
         for file in &files[1..] {
             let mut command = Command::new(&program);
-            command
-                .arg(file)
-                .env("ETCDCTL_ENDPOINTS", format!("https://{}:{}", host_for(language), server.client.port()));
+            command.arg(file).env("ETCDCTL_ENDPOINTS", format!("https://{}", server.client));
             command.env("ETCDCTL_CACERT", &certs.ca.file);
             command.env("ETCDCTL_CERT", &certs.good.certificate).env("ETCDCTL_KEY", &certs.good.key);
             let ended = run_to_end(command)?;
@@ -155,12 +153,7 @@ fn the_python_guide_runs_as_documented() -> Result<()> {
 #[test]
 fn the_java_guide_runs_as_documented() -> Result<()> {
     let files = ["Store.java", "FencedLock.java", "Discovery.java", "LeaderElection.java"];
-    guide("java", files.map(|file| format!("src/main/java/{file}")).each_ref().map(String::as_str))
-}
-
-#[test]
-fn the_node_guide_runs_as_documented() -> Result<()> {
-    guide("node", ["store.js", "lock.js", "discovery.js", "election.js"])
+    guide("java", files.map(|file| format!("src/main/java/conclave/example/{file}")).each_ref().map(String::as_str))
 }
 
 /// alice's etcdctl commands and their standard input. An older etcdctl rejects unknown ones for both servers alike.

@@ -95,7 +95,10 @@ fn the_console_knows_the_registrys_prefixes() -> Result<()> {
 #[test]
 fn charts_and_packages_have_the_workspaces_version() -> Result<()> {
     let version = env!("CARGO_PKG_VERSION");
-    let mut expected_lines = vec![("clients/python/pyproject.toml".to_owned(), format!("version = \"{version}\""))];
+    let mut expected_lines = vec![
+        ("clients/python/pyproject.toml".to_owned(), format!("version = \"{version}\"")),
+        ("clients/node/package.json".to_owned(), format!("  \"version\": \"{version}\",")),
+    ];
     for chart in ["conclave", "conclave-cluster", "conclave-operator", "conclave-sync"] {
         let path = format!("charts/{chart}/Chart.yaml");
         expected_lines.extend(["version", "appVersion"].map(|key| (path.clone(), format!("{key}: {version}"))));

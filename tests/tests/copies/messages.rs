@@ -1,11 +1,9 @@
-//! The Python package's copies of etcd's messages match the files in `proto/proto`.
+//! The Python and Node.js packages' copies of etcd's messages match the files in `proto/proto`.
 
 use anyhow::{Context, Result, ensure};
 use prost_reflect::{DescriptorPool, Kind, MessageDescriptor};
 
 use super::read_code;
-
-const PYTHON_MESSAGES: &str = "clients/python/conclave/_etcd.proto";
 
 /// Returns the name of a type without its package.
 fn type_name(kind: &Kind) -> String {
@@ -17,7 +15,7 @@ fn type_name(kind: &Kind) -> String {
 }
 
 /// Checks a declaration such as `repeated bytes keys = 5`.
-fn check_python_field(declaration: &str, message: &MessageDescriptor) -> Result<()> {
+fn check_field(declaration: &str, message: &MessageDescriptor) -> Result<()> {
     let words: Vec<_> = declaration.trim_start_matches("repeated ").split(' ').collect();
     let [declared_type, name, "=", number] = words[..] else { anyhow::bail!("expected TYPE NAME = NUMBER") };
     let field = message.get_field(number.parse()?).context("etcd's message has no field with this number")?;
@@ -27,29 +25,38 @@ fn check_python_field(declaration: &str, message: &MessageDescriptor) -> Result<
         Kind::Enum(_) => "int32".to_owned(),
         other => type_name(&other),
     };
-    ensure!(field.name().to_lowercase().contains(name), "etcd calls it {}", field.name());
+    ensure!(field.name().to_lowercase().contains(&name.to_lowercase()), "etcd calls it {}", field.name());
     ensure!(declared_type.trim_start_matches("conclave.v1.") == expected_type, "etcd's type is {expected_type}");
     ensure!(declaration.starts_with("repeated ") == field.is_list(), "only one of the two is repeated");
     Ok(())
 }
 
-#[test]
-fn the_python_package_repeats_etcds_fields() -> Result<()> {
+fn check_messages(path: &str) -> Result<()> {
     let pool = DescriptorPool::decode(conclave_wire::DESCRIPTORS)?;
-    let source = read_code(PYTHON_MESSAGES)?;
+    let source = read_code(path)?;
 
     let mut compared = 0;
     for definition in source.split("\nmessage ").skip(1) {
         let (name, body) = definition.split_once(" {").context("a message has no body")?;
-        let original = format!("etcdserverpb.{}", name.replace("AnyResponse", "RangeResponse"));
+        let package = if name == "KeyValue" { "mvccpb" } else { "etcdserverpb" };
+        let original = format!("{package}.{}", name.replace("AnyResponse", "RangeResponse"));
         let message = pool.get_message_by_name(&original).with_context(|| format!("there is no {original}"))?;
         for declaration in body.lines().filter_map(|line| line.strip_suffix(';')) {
-            check_python_field(declaration, &message)
-                .with_context(|| format!("`{declaration}` of {name} in {PYTHON_MESSAGES}"))?;
+            check_field(declaration, &message).with_context(|| format!("`{declaration}` of {name} in {path}"))?;
             compared += 1;
         }
     }
 
-    ensure!(compared > 20, "only {compared} fields were found in {PYTHON_MESSAGES}");
+    ensure!(compared > 20, "only {compared} fields were found in {path}");
     Ok(())
+}
+
+#[test]
+fn the_python_package_repeats_etcds_fields() -> Result<()> {
+    check_messages("clients/python/conclave/_etcd.proto")
+}
+
+#[test]
+fn the_node_package_repeats_etcds_fields() -> Result<()> {
+    check_messages("clients/node/src/etcd.proto")
 }

@@ -1,3 +1,5 @@
+package conclave.example;
+
 import java.util.concurrent.CompletableFuture;
 
 /** Works on one machine at a time. Start it twice, or beside {@code conclavectl lock scheduler}. */

@@ -1,30 +1,13 @@
-// Renews leases under a deadline of its own. The client reports a lost lease only after others have taken over.
+// Renews leases under a deadline on the monotonic clock, so that a leader stops before its lease can expire.
 
-import { once } from "node:events";
+import { ignore } from "./errors.js";
+import { KEEP_ALIVE } from "./etcd.js";
 
 export const TTL_SECONDS = 10;
 /** The rest of the TTL is the time that the work has to stop. */
 const DEADLINE_MS = 7_000;
 const INTERVAL_MS = 2_000;
 const RETRY_MS = 500;
-/** Leaves the client time to try a second member. */
-const CALL_MS = 5_000;
-
-/**
- * Fails if `call` takes too long. The client's deadline covers only one attempt, and neither its retries nor its logins.
- *
- * @template T
- * @param {PromiseLike<T>} call
- * @returns {Promise<T>}
- */
-export function inTime(call) {
-  return new Promise((resolve, reject) => {
-    const timer = setTimeout(() => reject(new Error("no member has responded in time")), CALL_MS);
-    Promise.resolve(call)
-      .then(resolve, reject)
-      .finally(() => clearTimeout(timer));
-  });
-}
 
 /**
  * Repeats `step`, and calls `onDeadline` if it has not succeeded for too long. An attempt does not wait for the one
@@ -55,15 +38,10 @@ export function repeat(step, onDeadline, confirmed = performance.now()) {
 /**
  * Renews a lease once, and returns whether it still exists.
  *
- * @param {import("etcd3").Etcd3} client
+ * @param {import("./client.js").Client} client
  * @param {string} lease
  */
 export async function renew(client, lease) {
-  const stream = await client.leaseClient.leaseKeepAlive({ deadline: Date.now() + DEADLINE_MS });
-  stream.end({ ID: lease });
-  const [{ TTL }] = await once(stream, "data");
+  const { TTL } = await client.call(KEEP_ALIVE, { ID: lease });
   return Number(TTL) > 0;
 }
-
-/** Handles the failure of a request that is repeated anyway, or that a lease's expiry makes unnecessary. */
-export const ignore = () => undefined;

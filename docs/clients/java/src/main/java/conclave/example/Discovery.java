@@ -1,3 +1,5 @@
+package conclave.example;
+
 import com.google.gson.JsonParser;
 import io.etcd.jetcd.Client;
 import io.etcd.jetcd.KeyValue;

@@ -1,3 +1,5 @@
+package conclave.example;
+
 import io.etcd.jetcd.Client;
 import io.etcd.jetcd.Election;
 import io.etcd.jetcd.election.LeaderResponse;

@@ -1,9 +1,14 @@
+package conclave.example;
+
 import io.etcd.jetcd.ByteSequence;
 import io.etcd.jetcd.Client;
+import io.etcd.jetcd.KeyValue;
 import io.etcd.jetcd.Watch;
 import io.etcd.jetcd.options.GetOption;
 import io.etcd.jetcd.options.PutOption;
 import io.etcd.jetcd.options.WatchOption;
+import java.util.Arrays;
+import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
@@ -11,12 +16,13 @@ import java.util.concurrent.TimeoutException;
 
 /** A place in the queue of a lock, which {@code conclavectl lock} shares. The oldest key under the name holds the lock. */
 final class Place implements AutoCloseable {
-    /** Completes when this place holds the lock. */
+    /** Completes when this place holds the lock. Fails behind a key that no lock client wrote, which may stay forever. */
     final CompletableFuture<Leader.Term> first = new CompletableFuture<>();
     /** Completes with the reason when this place is lost, or may soon be. */
     final CompletableFuture<String> lost = new CompletableFuture<>();
 
     private final Client client;
+    private final String name;
     private final ByteSequence prefix;
     private final ByteSequence key;
     private final long lease;
@@ -27,6 +33,7 @@ final class Place implements AutoCloseable {
 
     Place(Client client, String name, String value) throws ExecutionException, InterruptedException, TimeoutException {
         this.client = client;
+        this.name = name;
         long asked = System.nanoTime();
         lease = client.getLeaseClient().grant(Renewal.TTL_SECONDS, Renewal.CALL_SECONDS, TimeUnit.SECONDS).get().getID();
         prefix = Store.bytes(name + "/");
@@ -66,8 +73,25 @@ final class Place implements AutoCloseable {
                 lost.complete("its key was deleted");
             } else if (queue.get(0).getKey().equals(key)) {
                 first.complete(new Leader.Term(key, lease, token));
+            } else {
+                queue.stream().filter(entry -> entry.getCreateRevision() < token && !isLockKey(entry)).findFirst()
+                    .ifPresent(this::failBehind);
             }
         });
+    }
+
+    /** A lock key names its own lease in a segment after the lock's name, in hexadecimal or in decimal. */
+    private boolean isLockKey(KeyValue entry) {
+        long id = entry.getLease();
+        var forms = List.of(Long.toHexString(id), Long.toString(id, 16), Long.toString(id));
+        var segments = entry.getKey().substring(prefix.size()).toString().split("/");
+        return id != 0 && Arrays.stream(segments).map(segment -> segment.replaceFirst("^0+", ""))
+            .anyMatch(segment -> forms.stream().anyMatch(segment::equalsIgnoreCase));
+    }
+
+    private void failBehind(KeyValue obstacle) {
+        var problem = "the key \"%s\" is not a lock key, and blocks the lock \"%s\"; use a name with no other keys under it";
+        first.completeExceptionally(new IllegalStateException(problem.formatted(obstacle.getKey(), name)));
     }
 
     @Override

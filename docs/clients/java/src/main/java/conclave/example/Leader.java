@@ -1,3 +1,5 @@
+package conclave.example;
+
 import io.etcd.jetcd.ByteSequence;
 import io.etcd.jetcd.Client;
 import java.util.concurrent.CompletableFuture;
@@ -5,14 +7,14 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeoutException;
 
 /** Runs a function on one machine at a time, in the same queue as {@code conclavectl lock}. */
-final class Leader {
+public final class Leader {
     private Leader() {}
 
     /** One period of holding a lock. The fencing token is the revision that created the key. */
-    record Term(ByteSequence key, long lease, long token) {}
+    public record Term(ByteSequence key, long lease, long token) {}
 
     /** Runs on a thread of its own, which is interrupted when the work must stop. */
-    interface Work {
+    public interface Work {
         void run(Term term) throws Exception;
     }
 
@@ -22,9 +24,10 @@ final class Leader {
      *
      * @param client a client from {@link Store#connect}
      * @param value what others see of this candidate, such as its address
-     * @throws ExecutionException with the exception of {@code work}
+     * @throws ExecutionException with the exception of {@code work}, or if a key that is no lock key blocks the lock
      */
-    static void lead(Client client, String name, String value, Work work) throws ExecutionException, InterruptedException {
+    public static void lead(Client client, String name, String value, Work work)
+        throws ExecutionException, InterruptedException {
         while (true) {
             try (var place = join(client, name, value)) {
                 CompletableFuture.anyOf(place.first, place.lost).get();

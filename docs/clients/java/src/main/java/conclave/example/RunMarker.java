@@ -1,3 +1,5 @@
+package conclave.example;
+
 import com.google.common.hash.Hashing;
 import io.etcd.jetcd.Client;
 import io.etcd.jetcd.api.LeaseGrantRequest;

@@ -1,3 +1,5 @@
+package conclave.example;
+
 import io.etcd.jetcd.ByteSequence;
 import io.etcd.jetcd.Client;
 import io.etcd.jetcd.api.AuthenticateResponse;
@@ -23,11 +25,11 @@ import java.util.concurrent.ExecutionException;
 import javax.net.ssl.SSLException;
 
 /** What the programs share: a connection, and leases that are renewed. */
-final class Store {
+public final class Store {
     private Store() {}
 
     /** A client that goes on with another member. The variables are those of etcdctl. */
-    static Client connect() throws SSLException {
+    public static Client connect() throws SSLException {
         var environment = System.getenv();
         var builder = Client.builder()
             .endpoints(environment.getOrDefault("ETCDCTL_ENDPOINTS", "http://127.0.0.1:2379").split(","))
