@@ -35,6 +35,7 @@ mod print;
 mod recipe_keys;
 mod server_error;
 mod words;
+mod znodes;
 mod zookeeper;
 
 use std::{ffi::OsString, process::ExitCode, time::Duration};

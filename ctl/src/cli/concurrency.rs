@@ -81,8 +81,10 @@ Examples:
   conclavectl locks                            all locks, each with its first holder
   conclavectl locks deploy                     the first 50 holders and waiters of one lock
   conclavectl timeline deploy                  its earlier holders
+  conclavectl locks /leaders/billing           the queue of a ZooKeeper lock, or the locks below that znode
 
-Host, process, user and time are known for connected Conclave clients. Others show only their lease.")]
+Host, process, user and time are known for connected Conclave clients. Others show their lease and the first 120 bytes of their value.
+Only root sees ZooKeeper's locks. Their first entry is shown, because the clients' recipe decides which entries hold the lock.")]
 pub(crate) struct Locks {
     /// The lock or election whose queue to show
     pub(crate) name: Option<OsString>,

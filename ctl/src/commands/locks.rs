@@ -3,16 +3,21 @@
 //! A lock is a queue of the keys under `NAME/`. Its first `holders` entries hold it, and the others wait. A response
 //! may list fewer entries than the queue's `length`, which is itself only a lower bound if `truncated` is set.
 //! A Consul lock is a single key, and has no queue. Each contender for a Consul semaphore locks a key of its own, and
-//! the key `.lock` beside it lists the holders.
+//! the key `.lock` beside it lists the holders. The locks of ZooKeeper's clients are znodes, which [`zookeeper`] shows.
 
-use std::{collections::BTreeMap, time::Duration};
+mod zookeeper;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use chrono::{DateTime, SecondsFormat, Utc};
 use conclave_registry::consul_records::Table;
 use conclave_wire::{
     conclave::admin::v1::{
-        ConsulLock, ListLocksRequest, LockClient, LockEntry, QueueEntry, inspect_client::InspectClient,
+        ConsulLock, KeyEntry, ListLocksRequest, LockClient, LockEntry, QueueEntry, inspect_client::InspectClient,
     },
     etcdserverpb::{RangeRequest, kv_client::KvClient},
 };
@@ -25,7 +30,7 @@ use crate::{
     failure::Failure,
     holding::session::is_foreign,
     invocation::Invocation,
-    print::{Format, draw, duration, emit, escaped_json, quote, warn},
+    print::{Format, draw, duration, emit, escaped_json, humanize, quote, warn},
     server_error::{Kind, ServerError},
 };
 
@@ -37,23 +42,36 @@ pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
         format => return Err(format.not_supported()),
     };
     let name = args.name.map(bytes);
-    let Listing { locks, consul_locks, cut_leases } = list(&invocation, name.as_deref()).await?;
-    let consul_locks = with_holding(invocation.client(), consul_locks).await?;
+    let mut client = invocation.client();
+    let Listing { locks, consul_locks, cut_leases } = list(&mut client, name.as_deref()).await?;
+    let consul_locks = with_holding(&mut client, consul_locks).await?;
+    let znodes = zookeeper::list(&mut client, name.as_deref()).await?;
 
+    let has_keys = !locks.is_empty() || !consul_locks.is_empty();
+    let other_tables = || consul_table(&consul_locks) + &znodes.table();
     let text = match (&locks[..], name) {
         _ if is_json => {
             let objects = locks.iter().map(to_json).chain(consul_locks.iter().map(consul_json));
+            let objects = objects.chain(znodes.locks.iter().map(zookeeper::to_json));
             objects.map(|object| escaped_json(&object.to_string()) + "\n").collect()
         }
-        ([], _) if !consul_locks.is_empty() => consul_table(&consul_locks),
-        ([], None) if !cut_leases.is_empty() => "No lock was found.\n".to_owned(),
+        ([], _) if has_keys || !znodes.locks.is_empty() => other_tables(),
+        ([], None) if !cut_leases.is_empty() || znodes.may_have_znodes => "No lock was found.\n".to_owned(),
         ([], None) => "No lock is held, or none that you may read.\n".to_owned(),
-        ([], Some(name)) => format!("The lock {} is free, or you may not read its keys.\n", quote(&name)),
-        (_, None) => overview(&locks) + &name_conflicts(&locks) + &consul_table(&consul_locks),
-        ([lock, ..], Some(_)) => queue_table(lock) + &name_conflicts(&locks) + &consul_table(&consul_locks),
+        ([], Some(name)) => znodes
+            .doubt_about(&name)
+            .unwrap_or_else(|| format!("The lock {} is free, or you may not read its keys.\n", quote(&name))),
+        (_, None) => overview(&locks) + &name_conflicts(&locks) + &other_tables(),
+        ([lock, ..], Some(_)) => queue_table(lock) + &name_conflicts(&locks) + &other_tables(),
     };
     emit(text.as_bytes())?;
 
+    let names: BTreeSet<_> = locks.iter().map(lock_name).collect();
+    for lock in znodes.locks.iter().filter(|lock| names.contains(lock.path.as_bytes())) {
+        let name = quote(lock.path.as_bytes());
+        warn(format_args!("{name} is both a ZooKeeper lock and a lock of keys, and the two do not exclude each other"));
+    }
+    znodes.report_omission(has_keys);
     for lease in cut_leases {
         warn(format_args!(
             "the list is cut, because lease {lease:x} has too many keys or locks; name a lock to see it"
@@ -64,10 +82,10 @@ pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
 
 /// Returns a sentence about the holder with this fencing token, if the cluster knows its client.
 pub(super) async fn describe_holder(invocation: &Invocation, name: &[u8], token: i64) -> Option<String> {
-    let lock = list(invocation, Some(name)).await.ok()?.locks.pop()?;
+    let lock = list(&mut invocation.client(), Some(name)).await.ok()?.locks.pop()?;
     let client = lock.queue.first()?.client.as_ref().filter(|client| client.token == token && client.holds)?;
     let user = if client.user.is_empty() { String::new() } else { format!(" as {}", cell(&client.user)) };
-    Some(format!("Held by {} on {}{user} since {}", process(client), cell(&client.host), since(client)))
+    Some(format!("Held by {} on {}{user} since {}", process(client), cell(&client.host), since(client.since_unix_ms)))
 }
 
 #[derive(Default)]
@@ -79,9 +97,8 @@ struct Listing {
 }
 
 /// Reads one lock with its queue, or all locks with their first entries.
-async fn list(invocation: &Invocation, name: Option<&[u8]>) -> Result<Listing, Failure> {
+async fn list(client: &mut Client, name: Option<&[u8]>) -> Result<Listing, Failure> {
     let prefix = name.map(|name| Bytes::from([name, b"/"].concat())).unwrap_or_default();
-    let mut client = invocation.client();
     let mut listing = Listing::default();
     let mut locks = BTreeMap::new();
 
@@ -90,7 +107,7 @@ async fn list(invocation: &Invocation, name: Option<&[u8]>) -> Result<Listing, F
     let (mut wants_queues, mut wants_consul) = (true, true);
     while wants_queues || wants_consul {
         let request = ListLocksRequest { from, prefix: prefix.clone(), consul_from: consul_from.clone() };
-        let page = rpc!(client, Repeat::Yes, InspectClient.list_locks, request)?;
+        let page = rpc!(*client, Repeat::Yes, InspectClient.list_locks, request)?;
         if wants_queues {
             // A lock with waiters can be on several pages.
             locks.extend(page.locks.into_iter().map(|lock| (lock.prefix.clone(), lock)));
@@ -110,7 +127,7 @@ async fn list(invocation: &Invocation, name: Option<&[u8]>) -> Result<Listing, F
 /// A Consul lock, and whether its session holds rather than waits. That is `None` if the user may not read it.
 type ConsulEntry = (ConsulLock, Option<bool>);
 
-async fn with_holding(mut client: Client, locks: Vec<ConsulLock>) -> Result<Vec<ConsulEntry>, Failure> {
+async fn with_holding(client: &mut Client, locks: Vec<ConsulLock>) -> Result<Vec<ConsulEntry>, Failure> {
     let mut entries = Vec::new();
     for lock in locks {
         let holds = match lock.key.strip_suffix(lock.session.as_bytes()).filter(|prefix| prefix.ends_with(b"/")) {
@@ -118,7 +135,7 @@ async fn with_holding(mut client: Client, locks: Vec<ConsulLock>) -> Result<Vec<
             Some(prefix) => {
                 let request =
                     RangeRequest { key: Table::Values.key([prefix, b".lock"].concat()), ..Default::default() };
-                match rpc!(client, Repeat::Yes, KvClient.range, request) {
+                match rpc!(*client, Repeat::Yes, KvClient.range, request) {
                     Ok(found) => Some(found.kvs.first().is_none_or(|kv| is_holder(&kv.value, &lock.session))),
                     Err(fault) if fault.is(Kind::PermissionDenied) => None,
                     Err(fault) => return Err(fault.into()),
@@ -148,10 +165,22 @@ fn overview(locks: &[LockEntry]) -> String {
         let counts =
             if lock.truncated { ["unknown"; 2].map(str::to_owned) } else { [waiting, lock.holders.to_string()] };
         let holder = lock.queue.first().map(entry_cells).unwrap_or_default();
-        [&[quote(lock_name(lock))][..], &holder, &counts].concat()
+        let value = lock.queue.first().and_then(|entry| entry_value(lock, entry));
+        ([&[quote(lock_name(lock))][..], &holder, &counts].concat(), value)
     };
     let columns = [&["NAME"][..], &ENTRY_COLUMNS, &["WAITING", "HOLDERS"]].concat();
-    draw(&columns, &locks.iter().map(row).collect::<Vec<_>>())
+    draw_with_values(columns, locks.iter().map(row).collect())
+}
+
+/// Draws a table, with a last column for the rows' values if any has one. Only an election's candidates usually do.
+fn draw_with_values(mut columns: Vec<&str>, rows: Vec<(Vec<String>, Option<String>)>) -> String {
+    let has_values = rows.iter().any(|(_, value)| value.is_some());
+    columns.extend(has_values.then_some("VALUE"));
+    let complete = |(mut cells, value): (Vec<String>, Option<String>)| {
+        cells.extend(has_values.then(|| value.unwrap_or_else(|| "-".to_owned())));
+        cells
+    };
+    draw(&columns, &rows.into_iter().map(complete).collect::<Vec<_>>())
 }
 
 fn consul_table(locks: &[ConsulEntry]) -> String {
@@ -189,14 +218,14 @@ fn queue_table(lock: &LockEntry) -> String {
             "waits"
         };
         let mode = if entry.shared { " (shared)" } else { "" };
-        [&[format!("{state}{mode}")][..], &entry_cells(entry)].concat()
+        ([&[format!("{state}{mode}")][..], &entry_cells(entry)].concat(), entry_value(lock, entry))
     };
-    let rows: Vec<_> = (0..).zip(&lock.queue).map(row).collect();
-    let table = draw(&[&["STATE"][..], &ENTRY_COLUMNS].concat(), &rows);
+    let rows = (0..).zip(&lock.queue).map(row).collect();
+    let table = draw_with_values([&["STATE"][..], &ENTRY_COLUMNS].concat(), rows);
 
     let bound = if lock.truncated { "at least " } else { "" };
-    let is_complete = lock.length == rows.len() as u64;
-    if is_complete { table } else { format!("{table}Showing {} of {bound}{}.\n", rows.len(), lock.length) }
+    let is_complete = lock.length == lock.queue.len() as u64;
+    if is_complete { table } else { format!("{table}Showing {} of {bound}{}.\n", lock.queue.len(), lock.length) }
 }
 
 /// Whether an entry is ordinary data that happens to be under the lock's prefix.
@@ -221,10 +250,19 @@ fn name_conflicts(locks: &[LockEntry]) -> String {
 fn entry_cells(entry: &QueueEntry) -> [String; 6] {
     let key = entry.key.clone().unwrap_or_default();
     let [host, process, user, since] = match &entry.client {
-        Some(client) => [cell(&client.host), process(client), cell(&client.user), since(client)],
+        Some(client) => [cell(&client.host), process(client), cell(&client.user), since(client.since_unix_ms)],
         None => ["-"; 4].map(str::to_owned),
     };
     [host, process, user, since, format!("{:x}", key.lease), key.create_revision.to_string()]
+}
+
+/// Returns a candidate's key if it has a value. The value of ordinary data is not shown, because it may be a secret.
+fn key_with_value<'e>(lock: &LockEntry, entry: &'e QueueEntry) -> Option<&'e KeyEntry> {
+    entry.key.as_ref().filter(|key| key.value_size > 0 && !is_data(lock, entry))
+}
+
+fn entry_value(lock: &LockEntry, entry: &QueueEntry) -> Option<String> {
+    key_with_value(lock, entry).map(|key| value_cell(&key.preview, key.value_size))
 }
 
 fn to_json(lock: &LockEntry) -> Value {
@@ -236,9 +274,11 @@ fn to_json(lock: &LockEntry) -> Value {
                 "since_unix_ms": client.since_unix_ms,
             })
         });
+        let value = key_with_value(lock, entry).and_then(|key| value_text(&key.preview, key.value_size));
         json!({
             "key": String::from_utf8_lossy(&key.key), "lease": format!("{:x}", key.lease), "token": key.create_revision,
             "holds": holds(lock, position, entry), "shared": entry.shared, "client": client,
+            "value": value, "value_size": key.value_size,
         })
     };
     json!({
@@ -254,7 +294,7 @@ fn consul_json((lock, holds): &ConsulEntry) -> Value {
     let name = String::from_utf8_lossy(&lock.key);
     let holder = json!({
         "key": name, "lease": format!("{:x}", lock.lease), "token": null,
-        "holds": holds, "shared": false, "client": null,
+        "holds": holds, "shared": false, "client": null, "value": null, "value_size": null,
     });
     json!({
         "name": name, "length": 1, "truncated": false, "holders": u8::from(holds),
@@ -268,11 +308,33 @@ fn lock_name(lock: &LockEntry) -> &[u8] {
 }
 
 /// Formats a client's text for a table: `-` if empty, and quoted unless it is printable ASCII without spaces.
-fn cell(text: &str) -> String {
-    match text {
-        "" => "-".to_owned(),
-        _ if text.bytes().all(|byte| byte.is_ascii_graphic()) => text.to_owned(),
-        _ => quote(text.as_bytes()),
+fn cell(text: impl AsRef<[u8]>) -> String {
+    match text.as_ref() {
+        [] => "-".to_owned(),
+        text if text.iter().all(u8::is_ascii_graphic) => String::from_utf8_lossy(text).into_owned(),
+        text => quote(text),
+    }
+}
+
+/// Formats a value of `size` bytes, of which the member has sent only the start, `preview`.
+fn value_cell(preview: &[u8], size: u64) -> String {
+    match whole_characters(preview, size) {
+        start if start.len() as u64 == size => cell(start),
+        [] => format!("({})", humanize(size)),
+        start => format!("{} … ({})", cell(start), humanize(size)),
+    }
+}
+
+/// Returns the start of a value for JSON, or `None` if the member has sent none.
+fn value_text(preview: &[u8], size: u64) -> Option<String> {
+    (!preview.is_empty()).then(|| String::from_utf8_lossy(whole_characters(preview, size)).into_owned())
+}
+
+/// Removes the last character of a preview, if the member has cut the value inside it.
+fn whole_characters(preview: &[u8], size: u64) -> &[u8] {
+    match str::from_utf8(preview) {
+        Err(error) if error.error_len().is_none() && size > preview.len() as u64 => &preview[..error.valid_up_to()],
+        _ => preview,
     }
 }
 
@@ -280,8 +342,8 @@ fn process(client: &LockClient) -> String {
     format!("{} (pid {})", cell(&client.program), client.pid)
 }
 
-fn since(client: &LockClient) -> String {
-    let time = DateTime::from_timestamp_millis(client.since_unix_ms).unwrap_or_default();
+fn since(unix_ms: i64) -> String {
+    let time = DateTime::from_timestamp_millis(unix_ms).unwrap_or_default();
     let age = Duration::from_secs(u64::try_from((Utc::now() - time).num_seconds()).unwrap_or(0));
     format!("{} ({})", time.to_rfc3339_opts(SecondsFormat::Secs, true), duration(age))
 }

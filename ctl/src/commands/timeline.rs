@@ -17,6 +17,7 @@ use crate::{
     invocation::Invocation,
     moments::{self, both_times, in_local_zone, local},
     print::{Format, display, emit, escaped, escaped_json, quote},
+    znodes,
 };
 
 /// The start, the end, the host, the process, the user, the token or ID, and the cause.
@@ -51,7 +52,13 @@ pub(super) async fn run(globals: &Globals, args: Timeline) -> Result<(), Failure
         Format::Json => escaped_json(&to_json(&name, &answer).to_string()) + "\n",
         _ => table(&answer) + &remarks(&name, &answer, finding),
     };
-    emit(text.as_bytes())
+    emit(text.as_bytes())?;
+
+    if answer.spans.is_empty() {
+        let limit = "The timeline does not record the locks and instances of ZooKeeper's clients.";
+        znodes::note_if_present(&client, limit).await;
+    }
+    Ok(())
 }
 
 fn table(answer: &TimelineResponse) -> String {

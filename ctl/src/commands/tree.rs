@@ -14,6 +14,7 @@ use crate::{
     invocation::Invocation,
     pages::Pages,
     print::{Format, Paint, Palette, Progress, display, emit, humanize},
+    znodes,
 };
 
 /// Bounds the depth, because a key can have a million components.
@@ -37,12 +38,11 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
     let depth = if args.depth == 0 { MAX_DEPTH } else { args.depth.min(MAX_DEPTH) };
     let mut builder = TreeBuilder::new(depth, args.limit);
     let keys_only = !args.sizes;
-    let mut pages = Pages::new(
-        invocation.client(),
-        Span::Prefix.range(prefix.clone(), None::<OsString>)?,
-        args.rev.max(0),
-        keys_only,
-    );
+    // Copies of the client then share one connection and login.
+    let mut client = invocation.client();
+    client.connected(client.deadline()).await?;
+    let mut pages =
+        Pages::new(client.clone(), Span::Prefix.range(prefix.clone(), None::<OsString>)?, args.rev.max(0), keys_only);
     let prefix = bytes(prefix);
     let mut progress = Progress::new();
     let mut keys_read = 0_u64;
@@ -52,6 +52,9 @@ pub(super) async fn run(globals: &Globals, args: Tree) -> Result<(), Failure> {
         progress.report(|| format!("{keys_read} keys read"));
     }
     progress.end();
+    if keys_read == 0 && znodes::could_be_meant_by(&prefix) {
+        znodes::note_if_present(&client, "ZooKeeper's znodes are not keys, so they are not in this tree.").await;
+    }
 
     if format == Format::Json {
         let mut tree = json(&builder.root, args.sizes);

@@ -17,7 +17,7 @@ pub(super) use self::{
     style::Style,
 };
 use crate::{
-    arguments::Span,
+    arguments::{Span, bytes},
     cli::{Diff, Globals, int64_in, time},
     client::Client,
     failure::Failure,
@@ -25,6 +25,7 @@ use crate::{
     moments::{Disagreement, revision_at},
     pages::{Lookups, MAX_PAGE_KEYS, PAGE_BYTES, Pages},
     print::{Progress, quote},
+    znodes,
 };
 
 /// Looking up a key costs about as much as listing this many more bytes.
@@ -38,18 +39,19 @@ pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
     // Copies of the client then share one connection and login.
     let mut client = invocation.client();
     client.connected(client.deadline()).await?;
+    let may_mean_znodes = znodes::could_be_meant_by(&bytes(args.prefix.clone()));
     let span = Span::Prefix.range(args.prefix, None)?;
     let (old, new) = (old.revision(&mut client).await?, new.revision(&mut client).await?);
     let side = |revision| Pages::new(client.clone(), span.clone(), revision, /* keys_only */ true);
     let mut sides = Sides::new(side(old), side(new)).await?;
 
-    let mut lookups = Lookups::new(client);
+    let mut lookups = Lookups::new(client.clone());
     let mut progress = Progress::begin("comparing the keys");
     let mut compared = 0;
     loop {
         let mut window = Window::read(&mut sides, !args.keys_only).await?;
         if window.keys == 0 {
-            return Ok(());
+            break;
         }
         window.print(&mut lookups, &style).await?;
         compared += window.keys;
@@ -59,6 +61,12 @@ pub(super) async fn run(globals: &Globals, args: Diff) -> Result<(), Failure> {
         sides.old.set_keys_only(keys_only);
         sides.new.set_keys_only(keys_only);
     }
+    progress.end();
+
+    if compared == 0 && may_mean_znodes {
+        znodes::note_if_present(&client, "ZooKeeper's znodes are not keys, so they are not compared.").await;
+    }
+    Ok(())
 }
 
 /// One of the two states to compare.

@@ -31,6 +31,7 @@ use crate::{
     pages::allow_long_reads,
     print::{Format, Paint, Palette, display, emit, humanize},
     server_error::{Kind, ServerError},
+    znodes,
 };
 
 /// Maximum bytes of a value in text output.
@@ -53,14 +54,14 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
     }
 
     let style = Style { is_json: format == Format::Json, hex: invocation.printer.hex, palette: Palette::new() };
-    let end = if args.prefix.is_some() {
-        let (key, _) = Span::prefix_range(name.clone());
-        let mut reader = HistoryReader { client: invocation.client(), key, remaining: args.limit };
+    let key = if args.prefix.is_some() { Span::prefix_range(name.clone()).0 } else { name.clone() };
+    let mut reader = HistoryReader { client: invocation.client(), key, remaining: args.limit };
+    let Printed { end, is_empty } = if args.prefix.is_some() {
         let (_, newest) = reader.read_at(0).await?;
         allow_long_reads(globals, &mut reader.client);
-        prefix::print(&mut reader.client, name, newest, args.limit, &style).await?
+        prefix::print(&mut reader.client, name.clone(), newest, args.limit, &style).await?
     } else {
-        HistoryReader { client: invocation.client(), key: name, remaining: args.limit }.print(&style).await?
+        reader.print(&style).await?
     };
 
     match end {
@@ -71,12 +72,17 @@ pub(super) async fn run(globals: &Globals, args: History) -> Result<(), Failure>
         End::CompactedAt(revision) => {
             eprintln!("Earlier history is compacted. Only revisions after {revision} can be undone without a backup.");
         }
-        End::NeverExisted => {
-            eprintln!("The key has never existed. For the keys that begin with this name, add --prefix.")
+        End::Complete if is_empty && args.prefix.is_some() => {
+            eprintln!("No key has ever had this prefix. Consul's keys are under /consul/kv/.");
         }
-        End::NoKeyUnderPrefix => eprintln!("No key has ever had this prefix. Consul's keys are under /consul/kv/."),
+        End::Complete if is_empty => {
+            eprintln!("The key has never existed. For the keys that begin with this name, add --prefix.");
+        }
         End::Complete if args.prefix.is_some() => eprintln!("This is the prefix's complete history."),
         End::Complete => eprintln!("This is the key's complete history."),
+    }
+    if is_empty && znodes::could_be_meant_by(&name) {
+        znodes::note_if_present(&reader.client, "ZooKeeper's znodes are not keys, and have no history.").await;
     }
     Ok(())
 }
@@ -105,8 +111,13 @@ enum End {
     /// The history of a prefix begins at this revision.
     CompactedAt(i64),
     Complete,
-    NeverExisted,
-    NoKeyUnderPrefix,
+}
+
+/// The outcome of printing a history.
+struct Printed {
+    end: End,
+    /// No entry was found.
+    is_empty: bool,
 }
 
 /// Where the walk back through a key's versions stopped.
@@ -127,17 +138,17 @@ struct HistoryReader {
 }
 
 impl HistoryReader {
-    async fn print(mut self, style: &Style) -> Result<End, Failure> {
+    async fn print(&mut self, style: &Style) -> Result<Printed, Failure> {
         let limit = self.remaining;
         let until = match self.print_since_creation(style).await? {
-            Reached::End(end) => return Ok(end),
+            Reached::End(end) => return Ok(Printed { end, is_empty: false }),
             Reached::Absent { until } => until,
         };
         let mut entries = VecDeque::new();
         let end = self.collect_earlier(until, &mut entries).await?;
         let is_empty = entries.is_empty() && self.remaining == limit;
         self.show(entries.into_iter().rev().collect(), style).await?;
-        Ok(if is_empty && end == End::Complete { End::NeverExisted } else { end })
+        Ok(Printed { end, is_empty })
     }
 
     /// Reads the key at `revision`, where 0 means the latest. Returns the key if it existed then, and the store's

@@ -13,7 +13,7 @@ use conclave_wire::{
 };
 use serde_json::json;
 
-use super::{End, Style, replay, time_column, with_times};
+use super::{End, Printed, Style, replay, time_column, with_times};
 use crate::{
     arguments::Span,
     client::Client,
@@ -42,7 +42,7 @@ pub(super) async fn print(
     newest: i64,
     limit: usize,
     style: &Style,
-) -> Result<End, Failure> {
+) -> Result<Printed, Failure> {
     let range = Span::prefix_range(prefix);
     let mut remaining = limit;
     let mut compacted = None;
@@ -62,7 +62,7 @@ pub(super) async fn print(
         let moments = moments::of_revisions(client, &revisions).await;
         for (summary, moment) in summaries.iter().zip(&moments).rev() {
             if remaining == 0 {
-                return Ok(End::Limit);
+                return Ok(Printed { end: End::Limit, is_empty: false });
             }
             emit(format!("{}\n", summary.line(style, moment)).as_bytes())?;
             remaining -= 1;
@@ -71,11 +71,7 @@ pub(super) async fn print(
         window = window.saturating_mul(WINDOW_GROWTH);
     }
 
-    Ok(match compacted {
-        Some(revision) => End::CompactedAt(revision),
-        None if remaining == limit => End::NoKeyUnderPrefix,
-        None => End::Complete,
-    })
+    Ok(Printed { end: compacted.map_or(End::Complete, End::CompactedAt), is_empty: remaining == limit })
 }
 
 /// Counts an event. It keeps the `wanted` newest revisions, and one more to detect truncation.

@@ -59,10 +59,15 @@ use crate::{
     pages::allow_long_reads,
     print::{Progress, quote, warn},
     server_error::{Kind, ServerError},
+    znodes,
 };
 
 /// Follows each hint that replaces the user's revision, because `--yes` would then destroy more than they asked for.
 const PREVIEW_FIRST: &str = "That also undoes the later writes, so run it without --yes first, and check the preview.";
+
+/// Follows even a revert that changed keys, because its user may believe that all data at the path is back.
+const ZNODES_ARE_LEFT: &str =
+    "ZooKeeper's znodes are not keys, so they are not reverted. Only the restore of a whole backup brings them back.";
 
 /// How long a signal waits for the outcome of writes that are already sent.
 const LAST_WRITES_WAIT: Duration = Duration::from_secs(2);
@@ -166,6 +171,9 @@ pub(super) async fn run(globals: &Globals, mut args: Revert) -> Result<(), Failu
         (signal, _) = stopped => Err(Failure::signalled(signal.as_raw())),
     };
     let printed = report.end(outcome.is_ok());
+    if outcome.is_ok() && znodes::could_be_meant_by(job.scope.name()) {
+        znodes::note_if_present(&job.client, ZNODES_ARE_LEFT).await;
+    }
     match outcome {
         Ok(()) => printed.and_then(|()| report.check_undone(&job.args)),
         Err(failure) => Err(job.with_advice(failure, &report).await),

@@ -7,3 +7,4 @@ mod members;
 mod outside;
 mod shell;
 mod usage;
+mod znodes;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use conclave_tests::{
     cluster::eventually,
     process::{Kind, Options, Server},
@@ -127,5 +127,27 @@ fn messages_name_a_blocking_key_and_an_unknown_instance() -> Result<()> {
     shell.run("conclavectl put job/config value")?;
     shell.prints("conclavectl locks job", "\"job/config\" has no lease")?;
     shell.fails("conclavectl service deregister web unknown", "no managed instance with the ID")?;
+    Ok(())
+}
+
+#[test]
+fn locks_shows_a_candidates_value_as_safe_text() -> Result<()> {
+    let server = Server::start(Kind::Conclave, &Options::default())?;
+    let shell = Shell::new(&server.url())?;
+    let enqueue = |value: &str| {
+        let granted = shell.run("conclavectl lease grant 600")?;
+        let lease = word_after(&granted, "lease")?;
+        shell.run(&format!("conclavectl put job/{lease} --lease={lease} {value}"))
+    };
+    enqueue("10.0.0.7:8080")?;
+    enqueue(r"$'standby\e[2J\n'")?;
+    enqueue(&format!("a{}", "é".repeat(100)))?;
+    shell.run("conclavectl put job/password secret")?;
+
+    shell.prints("conclavectl locks", "│ 10.0.0.7:8080 │")?;
+    let queue = shell.prints("conclavectl locks job", r#""standby\x1b[2J\n""#)?;
+    ensure!(queue.contains("éé\" … (201 B)") && !queue.contains("secret"), "{queue}");
+    let queue = shell.prints("conclavectl locks job -w json", r#""value":"10.0.0.7:8080""#)?;
+    ensure!(!queue.contains("secret"), "{queue}");
     Ok(())
 }
