@@ -152,6 +152,21 @@ interface ConsulLock {
   remaining_ms?: Int64;
 }
 
+interface ZnodeQueueEntry {
+  name: string;
+  session: Int64;
+  created_unix_ms: Int64;
+  data_size?: Int64;
+  preview?: Base64;
+}
+
+interface ZnodeLock {
+  path: string;
+  queue?: ZnodeQueueEntry[];
+  length?: Int64;
+  truncated?: boolean;
+}
+
 interface LockEntry {
   prefix: Base64;
   queue?: QueueEntry[];
@@ -287,6 +302,7 @@ interface Responses {
     consul_next?: Base64;
     cut_leases?: Int64[];
   };
+  ListZnodeLocks: { locks?: ZnodeLock[]; next?: string; exists?: boolean; incomplete?: boolean };
   Timeline: {
     spans?: Span[];
     truncated?: boolean;

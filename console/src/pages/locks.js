@@ -13,6 +13,7 @@ import { useQuery } from "../lib/query.js";
 import { navigate } from "../lib/router.js";
 import { lockLink, owner, since } from "./lock/cells.js";
 import { consulCard } from "./lock/consul.js";
+import { useZnodeLocks } from "./lock/zookeeper.js";
 import { endingsCard, useEndings } from "./timeline/endings.js";
 
 const PAGE_LOCKS = 50;
@@ -35,9 +36,10 @@ async function loadPage({ from, consul = "" }) {
 export function LocksPage({ params }) {
   const query = useQuery("locks", () => loadPage(params), { poll: "gently" });
   const endings = useEndings({ service: false });
+  const znodeLocks = useZnodeLocks("locks", params);
   const open = withFields(({ name }) => navigate("lock", { name: fromText(name) }));
   return html`
-    ${pageHeader("Locks and elections", "The oldest entry of a queue holds the lock, or leads the election.")}
+    ${pageHeader("Locks and elections", "The oldest key of a queue holds the lock, or leads the election.")}
     ${query.data?.cut_leases?.map(cutNotice)}
     <${Card}>
       <form class="toolbar" onSubmit=${open}>
@@ -45,11 +47,14 @@ export function LocksPage({ params }) {
         <button>Open</button>
       </form>
       ${whenLoaded(query, ({ locks, next, consul_locks, cut_leases }) => [
-        locks?.length ? lockTable(locks) : !consul_locks && noLocks(Boolean(next || params.from || cut_leases?.length)),
+        locks?.length
+          ? lockTable(locks)
+          : !consul_locks && !znodeLocks.mayHaveLocks && noLocks(Boolean(next || params.from || cut_leases?.length)),
         pager("locks", params, next),
       ])}
     <//>
     ${query.data && consulCard(query.data, "locks", params)}
+    ${znodeLocks.card}
     ${endingsCard(endings, "Locks that were given up or lost", lockLink)}`;
 }
 

@@ -7,6 +7,8 @@ import { text } from "node:stream/consumers";
 import { TIMEOUT_MS, until } from "./cluster.js";
 
 const CREATE = 1;
+const PERSISTENT = 0;
+const EPHEMERAL_SEQUENTIAL = 3;
 const ALL_PERMISSIONS = 31;
 
 export const digestOf = (user, password) =>
@@ -19,8 +21,12 @@ function encode(field) {
   return Buffer.concat([encode(bytes.length), bytes]);
 }
 
+/** Creates the znodes of a lock's contenders. They last for the member's longest session timeout. */
+export const createSequentialZnodes = (member, dataByPath) =>
+  createZnodes(member, dataByPath, undefined, EPHEMERAL_SEQUENTIAL);
+
 /** Each znode gives all permissions to `owner`, a scheme and an ID. */
-export async function createZnodes(member, dataByPath, owner = ["world", "anyone"]) {
+export async function createZnodes(member, dataByPath, owner = ["world", "anyone"], mode = PERSISTENT) {
   const { hostname, port } = new URL(member.zookeeperUrl);
   const open = () => connect({ host: hostname, port, signal: AbortSignal.timeout(TIMEOUT_MS) });
   // After a slow first election, the port refuses sessions until it has noticed the leader.
@@ -40,9 +46,9 @@ export async function createZnodes(member, dataByPath, owner = ["world", "anyone
   };
   try {
     // Protocol version, last zxid, timeout, session ID and password.
-    await exchange(0, 0, 0, 40_000, 0, 0, "\0".repeat(16));
+    await exchange(0, 0, 0, 3_600_000, 0, 0, "\0".repeat(16));
     for (const [xid, [path, data]] of Object.entries(dataByPath).entries()) {
-      const reply = await exchange(xid + 1, CREATE, path, data, 1, ALL_PERMISSIONS, ...owner, 0);
+      const reply = await exchange(xid + 1, CREATE, path, data, 1, ALL_PERMISSIONS, ...owner, mode);
       assert.equal(reply.readInt32BE(16), 0, `error code of creating ${path}`);
     }
   } finally {

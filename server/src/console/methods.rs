@@ -10,6 +10,7 @@ pub const READS: &[(&str, Method)] = &[
     ("ListDeletions", Method::InspectListDeletions),
     ("ListLeases", Method::InspectListLeases),
     ("ListLocks", Method::InspectListLocks),
+    ("ListZnodeLocks", Method::InspectListZnodeLocks),
     ("Timeline", Method::InspectTimeline),
     ("ListTimelines", Method::InspectListTimelines),
     ("RevisionTimes", Method::InspectRevisionTimes),

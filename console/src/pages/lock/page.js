@@ -14,6 +14,7 @@ import { useTimeline } from "../timeline/card.js";
 import { isLockKey, lockLink, lockNameOf, owner, since } from "./cells.js";
 import { consulCard } from "./consul.js";
 import { consulRelease, queueRelease, ReleaseDialog } from "./release.js";
+import { useZnodeLocks } from "./zookeeper.js";
 
 /** @typedef {import("./release.js").Release} Release */
 
@@ -22,6 +23,7 @@ export function LockPage({ params }) {
   const { name = "", consul = "" } = params;
   const query = useCall("ListLocks", { prefix: toBase64(`${name}/`), consul_from: toBase64(consul) }, { poll: true });
   const timeline = useTimeline(name, { service: false });
+  const znodeLocks = useZnodeLocks("lock", params, name);
   const { mayWrite } = usePermissions();
 
   // The dialog keeps the holder for which it was opened, even if the lock changes hands.
@@ -48,19 +50,23 @@ export function LockPage({ params }) {
     const consulLocks = consulCard(response, "lock", params, [
       { title: "", kind: "action", cell: (held) => releaseButton(consulRelease(held)) },
     ]);
+    const isUnknown = !lock && !consulLocks && !znodeLocks.mayHaveLocks;
     return [
-      !lock && !consulLocks && spellingHint(name),
-      (lock || !consulLocks) && html`<${Card} title="Queue">${queueTable(lock, releaseButton)}<//>`,
+      isUnknown && spellingHint(name),
+      (lock || isUnknown) && html`<${Card} title="Queue">${queueTable(lock, releaseButton)}<//>`,
       lock && nestedLocksCard(lock),
       consulLocks,
     ];
   };
+  // The timeline does not record ZooKeeper's locks, and must not say that such a lock had no holder.
+  const isOnlyZnode = znodeLocks.mayHaveLocks && !query.data?.locks && !timeline.recent?.spans;
   const keys = query.data?.locks && html`<a class="button" href=${link("keys", { prefix: `${name}/` })}>Show keys</a>`;
   return html`
     ${pageHeader(showBytes(name || "/"), breadcrumbs([{ label: "All locks and elections", href: link("locks") }]), keys)}
     ${hasReleased && notice("good", "The lock was released. Its former holder may still be working.")}
     ${whenLoaded(query, content)}
-    ${timeline.card}
+    ${znodeLocks.card}
+    ${!isOnlyZnode && timeline.card}
     ${chosen && html`<${ReleaseDialog} release=${chosen} onReleased=${onReleased} onClose=${() => choose(undefined)} />`}`;
 }
 
@@ -98,11 +104,7 @@ function nestedLocksCard(lock) {
  * @param {(release: Release) => Content} releaseButton
  */
 function queueTable(lock, releaseButton) {
-  if (!lock) {
-    const hint =
-      "The lock is free, or you may not read its keys. The locks of ZooKeeper's clients are among the znodes.";
-    return emptyState("locks", "No holder found", hint);
-  }
+  if (!lock) return emptyState("locks", "No holder found", "The lock is free, or you may not read it.");
   if (!lock.queue)
     return emptyState("locks", "The queue is too long to show", `It has at least ${plural(lock.length, "key")}.`);
 
