@@ -34,7 +34,7 @@ async function open(user, route) {
   return tab;
 }
 
-test("root sees who is first in a ZooKeeper lock, and no holder", async () => {
+test("root sees the first entry of a ZooKeeper lock, and no holder", async () => {
   const tab = await open("root", "locks");
   await tab.see(MARKUP, "td");
   assert.deepEqual(await tab.texts(".empty:not(.loading)"), []);

@@ -29,7 +29,7 @@ pub(crate) fn could_be_meant_by(name: &[u8]) -> bool {
     name.is_empty() || name.starts_with(b"/")
 }
 
-/// Prints `limit`, a sentence about what the command does not cover, if the cluster may have znodes.
+/// Prints `limit`, a sentence that says that the command ignores znodes, if the cluster may have znodes.
 pub(crate) async fn note_if_present(client: &Client, limit: &str) {
     if may_exist(client).await {
         note(limit);

@@ -1,4 +1,4 @@
-// The locks of ZooKeeper's clients. Only their recipe knows which entries hold a lock, so these tables say who is first.
+// The locks of ZooKeeper's clients. Only their recipe knows which entries hold a lock, so these tables name the first.
 
 import { badge, Card, errorNotice, notice } from "../../components/layout.js";
 import { table } from "../../components/table.js";

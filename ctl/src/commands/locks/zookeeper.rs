@@ -19,7 +19,7 @@ use crate::{
     znodes,
 };
 
-/// What the cluster tells this user about ZooKeeper's locks.
+/// The ZooKeeper locks that this user may see.
 #[derive(Default)]
 pub(super) struct Listing {
     pub(super) locks: Vec<ZnodeLock>,

@@ -1,4 +1,4 @@
-//! Commands show what ZooKeeper's clients wrote, or say that they do not cover it.
+//! Commands show the znodes of ZooKeeper's clients, or say that they do not cover them.
 
 use std::net::SocketAddr;
 
@@ -101,7 +101,7 @@ async fn locks_names_the_first_of_each_zookeeper_recipe_and_no_holder() -> Resul
 #[tokio::test]
 async fn locks_pages_through_many_zookeeper_locks_and_bounds_a_queue() -> Result<()> {
     const LOCKS: usize = 600;
-    const CROWD: usize = 21_000;
+    const WAITERS: usize = 21_000;
     let (_server, shell, address) = start().await?;
     let mut session = elect_leader(address).await?;
 
@@ -112,8 +112,8 @@ async fn locks_pages_through_many_zookeeper_locks_and_bounds_a_queue() -> Result
             [request::create(&path, b"", PERSISTENT), request::create(&format!("{path}/"), b"", EPHEMERAL_SEQUENTIAL)]
         })
         .collect();
-    creates.push(request::create("/crowd", b"", PERSISTENT));
-    creates.extend(vec![request::create("/crowd/", b"", EPHEMERAL_SEQUENTIAL); CROWD]);
+    creates.push(request::create("/busy", b"", PERSISTENT));
+    creates.extend(vec![request::create("/busy/", b"", EPHEMERAL_SEQUENTIAL); WAITERS]);
     creates.extend(vec![request::create(STANDBY, b"", EPHEMERAL_SEQUENTIAL); 100]);
     for batch in creates.chunks(500) {
         session.succeed(&request::multi(Opcode::Multi, batch)).await?;
@@ -121,10 +121,10 @@ async fn locks_pages_through_many_zookeeper_locks_and_bounds_a_queue() -> Result
 
     let all = locks_as_json(&shell, "")?;
     assert_eq!(all.len(), LOCKS + 2);
-    let (crowd, billing) = (&all[LOCKS], &all[LOCKS + 1]);
-    ensure!(crowd["truncated"] == true && crowd["queue"] == json!([]), "{crowd}");
+    let (busy, billing) = (&all[LOCKS], &all[LOCKS + 1]);
+    ensure!(busy["truncated"] == true && busy["queue"] == json!([]), "{busy}");
     ensure!(billing["length"] == 102 && billing["queue"][0]["value"] == "billing-0", "{billing}");
-    shell.prints("conclavectl locks /crowd", "too many children to find the first")?;
+    shell.prints("conclavectl locks /busy", "too many children to find the first")?;
     shell.prints("conclavectl locks /leaders/billing", "Showing 50 of 102")?;
     Ok(())
 }
