@@ -159,7 +159,10 @@ type ServiceInstance struct {
 	// Output only. An absent instance is critical, unless `SetMaintenance` has put it in maintenance.
 	Absence Absence `protobuf:"varint,16,opt,name=absence,proto3,enum=conclave.v1.Absence" json:"absence,omitempty"`
 	// Output only. The checks of the instance's node that do not pass, as `node:ID`, and its maintenance, as `node:_maintenance`.
-	NodeChecks    []*InstanceCheck `protobuf:"bytes,17,rep,name=node_checks,json=nodeChecks,proto3" json:"node_checks,omitempty"`
+	NodeChecks []*InstanceCheck `protobuf:"bytes,17,rep,name=node_checks,json=nodeChecks,proto3" json:"node_checks,omitempty"`
+	// Output only. Set if the instance is a framework's own record, to the format with which its prefix is exposed. Only the
+	// framework may change such a key.
+	RecordFormat  string `protobuf:"bytes,18,opt,name=record_format,json=recordFormat,proto3" json:"record_format,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -311,6 +314,13 @@ func (x *ServiceInstance) GetNodeChecks() []*InstanceCheck {
 		return x.NodeChecks
 	}
 	return nil
+}
+
+func (x *ServiceInstance) GetRecordFormat() string {
+	if x != nil {
+		return x.RecordFormat
+	}
+	return ""
 }
 
 // A health check. Set exactly one of `ttl_ms`, `http`, `tcp` and `grpc`.
@@ -1482,7 +1492,7 @@ var File_conclave_v1_registry_proto protoreflect.FileDescriptor
 
 const file_conclave_v1_registry_proto_rawDesc = "" +
 	"\n" +
-	"\x1aconclave/v1/registry.proto\x12\vconclave.v1\x1a\x18conclave/v1/header.proto\"\xb5\x05\n" +
+	"\x1aconclave/v1/registry.proto\x12\vconclave.v1\x1a\x18conclave/v1/header.proto\"\xda\x05\n" +
 	"\x0fServiceInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x12\n" +
@@ -1502,7 +1512,8 @@ const file_conclave_v1_registry_proto_rawDesc = "" +
 	"\fmod_revision\x18\x0f \x01(\x03R\vmodRevision\x12.\n" +
 	"\aabsence\x18\x10 \x01(\x0e2\x14.conclave.v1.AbsenceR\aabsence\x12;\n" +
 	"\vnode_checks\x18\x11 \x03(\v2\x1a.conclave.v1.InstanceCheckR\n" +
-	"nodeChecks\x1a7\n" +
+	"nodeChecks\x12#\n" +
+	"\rrecord_format\x18\x12 \x01(\tR\frecordFormat\x1a7\n" +
 	"\tMetaEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\t\n" +

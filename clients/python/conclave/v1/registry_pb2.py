@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from conclave.v1 import header_pb2 as conclave_dot_v1_dot_header__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1a\x63onclave/v1/registry.proto\x12\x0b\x63onclave.v1\x1a\x18\x63onclave/v1/header.proto\"\x93\x04\n\x0fServiceInstance\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x0c\n\x04host\x18\x04 \x01(\t\x12\x0c\n\x04port\x18\x05 \x01(\r\x12\x0c\n\x04tags\x18\x06 \x03(\t\x12\x34\n\x04meta\x18\x07 \x03(\x0b\x32&.conclave.v1.ServiceInstance.MetaEntry\x12\x0c\n\x04zone\x18\x08 \x01(\t\x12\x13\n\x06weight\x18\t \x01(\rH\x00\x88\x01\x01\x12\x1b\n\x0ewarning_weight\x18\n \x01(\rH\x01\x88\x01\x01\x12*\n\x06\x63hecks\x18\x0b \x03(\x0b\x32\x1a.conclave.v1.InstanceCheck\x12#\n\x06health\x18\x0c \x01(\x0e\x32\x13.conclave.v1.Health\x12\x1a\n\x12maintenance_reason\x18\r \x01(\t\x12\x0f\n\x07managed\x18\x0e \x01(\x08\x12\x14\n\x0cmod_revision\x18\x0f \x01(\x03\x12%\n\x07\x61\x62sence\x18\x10 \x01(\x0e\x32\x14.conclave.v1.Absence\x12/\n\x0bnode_checks\x18\x11 \x03(\x0b\x32\x1a.conclave.v1.InstanceCheck\x1a+\n\tMetaEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\t\n\x07_weightB\x11\n\x0f_warning_weight\"\x91\x04\n\rInstanceCheck\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05notes\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x04\x12\x0c\n\x04http\x18\x05 \x01(\t\x12\x0b\n\x03tcp\x18\x06 \x01(\t\x12\x0c\n\x04grpc\x18\x07 \x01(\t\x12\x0e\n\x06method\x18\x08 \x01(\t\x12\x38\n\x07headers\x18\t \x03(\x0b\x32\'.conclave.v1.InstanceCheck.HeadersEntry\x12\x10\n\x08grpc_tls\x18\n \x01(\x08\x12\x17\n\x0ftls_skip_verify\x18\x0b \x01(\x08\x12\x13\n\x0binterval_ms\x18\x0c \x01(\x04\x12\x12\n\ntimeout_ms\x18\r \x01(\x04\x12\x1e\n\x16success_before_passing\x18\x0e \x01(\r\x12\x1f\n\x17\x66\x61ilures_before_warning\x18\x0f \x01(\r\x12 \n\x18\x66\x61ilures_before_critical\x18\x10 \x01(\r\x12 \n\x13\x64\x65register_after_ms\x18\x11 \x01(\x04H\x00\x88\x01\x01\x12#\n\x06status\x18\x12 \x01(\x0e\x32\x13.conclave.v1.Health\x12\x0e\n\x06output\x18\x13 \x01(\t\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x16\n\x14_deregister_after_ms\"?\n\x10RegistryResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\"\\\n\x0fRegisterRequest\x12.\n\x08instance\x18\x01 \x01(\x0b\x32\x1c.conclave.v1.ServiceInstance\x12\x19\n\x11keep_other_checks\x18\x02 \x01(\x08\">\n\x11\x44\x65registerRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\"\x83\x01\n\x0fSetCheckRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x10\n\x08\x63heck_id\x18\x04 \x01(\t\x12#\n\x06status\x18\x05 \x01(\x0e\x32\x13.conclave.v1.Health\x12\x0e\n\x06output\x18\x06 \x01(\t\"b\n\x15SetMaintenanceRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x0e\n\x06\x65nable\x18\x04 \x01(\x08\x12\x0e\n\x06reason\x18\x05 \x01(\t\"g\n\x0f\x41\x64\x64\x43heckRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12)\n\x05\x63heck\x18\x04 \x01(\x0b\x32\x1a.conclave.v1.InstanceCheck\"Q\n\x12RemoveCheckRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x10\n\x08\x63heck_id\x18\x04 \x01(\t\"\xa2\x01\n\x14ReportAbsenceRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06record\x18\x02 \x01(\x0c\x12%\n\x07\x61\x62sence\x18\x03 \x01(\x0e\x32\x14.conclave.v1.Absence\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x1f\n\x12maintenance_reason\x18\x05 \x01(\tH\x00\x88\x01\x01\x42\x15\n\x13_maintenance_reason\"|\n\x15ReportAbsenceResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\x12\x1f\n\x12maintenance_reason\x18\x02 \x01(\tH\x00\x88\x01\x01\x42\x15\n\x13_maintenance_reason\"N\n\x13ListServicesRequest\x12\r\n\x05limit\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\x14\n\x0cserializable\x18\x03 \x01(\x08\"y\n\x0eServiceSummary\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07passing\x18\x02 \x01(\r\x12\x0f\n\x07warning\x18\x03 \x01(\r\x12\x10\n\x08\x63ritical\x18\x04 \x01(\r\x12\x13\n\x0bmaintenance\x18\x05 \x01(\r\x12\x10\n\x08starting\x18\x06 \x01(\r\"\x8b\x01\n\x14ListServicesResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\x12-\n\x08services\x18\x02 \x03(\x0b\x32\x1b.conclave.v1.ServiceSummary\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\"\x99\x01\n\x14ListInstancesRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x14\n\x0cserializable\x18\x04 \x01(\x08\x12\x0c\n\x04tags\x18\x05 \x03(\t\x12\x14\n\x0chealthy_only\x18\x06 \x01(\x08\x12\x13\n\x0b\x61\x62sent_only\x18\x07 \x01(\x08\"\x8e\x01\n\x15ListInstancesResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\x12/\n\tinstances\x18\x02 \x03(\x0b\x32\x1c.conclave.v1.ServiceInstance\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t*Y\n\x06Health\x12\x16\n\x12HEALTH_UNSPECIFIED\x10\x00\x12\x0b\n\x07PASSING\x10\x01\x12\x0b\n\x07WARNING\x10\x02\x12\x0c\n\x08\x43RITICAL\x10\x03\x12\x0f\n\x0bMAINTENANCE\x10\x04*=\n\x07\x41\x62sence\x12\x17\n\x13\x41\x42SENCE_UNSPECIFIED\x10\x00\x12\x0c\n\x08STARTING\x10\x01\x12\x0b\n\x07\x46\x41ILING\x10\x02\x32\xdb\x05\n\x08Registry\x12G\n\x08Register\x12\x1c.conclave.v1.RegisterRequest\x1a\x1d.conclave.v1.RegistryResponse\x12K\n\nDeregister\x12\x1e.conclave.v1.DeregisterRequest\x1a\x1d.conclave.v1.RegistryResponse\x12G\n\x08SetCheck\x12\x1c.conclave.v1.SetCheckRequest\x1a\x1d.conclave.v1.RegistryResponse\x12S\n\x0eSetMaintenance\x12\".conclave.v1.SetMaintenanceRequest\x1a\x1d.conclave.v1.RegistryResponse\x12G\n\x08\x41\x64\x64\x43heck\x12\x1c.conclave.v1.AddCheckRequest\x1a\x1d.conclave.v1.RegistryResponse\x12M\n\x0bRemoveCheck\x12\x1f.conclave.v1.RemoveCheckRequest\x1a\x1d.conclave.v1.RegistryResponse\x12V\n\rReportAbsence\x12!.conclave.v1.ReportAbsenceRequest\x1a\".conclave.v1.ReportAbsenceResponse\x12S\n\x0cListServices\x12 .conclave.v1.ListServicesRequest\x1a!.conclave.v1.ListServicesResponse\x12V\n\rListInstances\x12!.conclave.v1.ListInstancesRequest\x1a\".conclave.v1.ListInstancesResponseBh\n\x0f\x64\x65v.conclave.v1B\rRegistryProtoP\x01Z6github.com/conclave-dev/conclave/clients/go/conclavev1\xaa\x02\x0b\x43onclave.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1a\x63onclave/v1/registry.proto\x12\x0b\x63onclave.v1\x1a\x18\x63onclave/v1/header.proto\"\xaa\x04\n\x0fServiceInstance\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x0c\n\x04host\x18\x04 \x01(\t\x12\x0c\n\x04port\x18\x05 \x01(\r\x12\x0c\n\x04tags\x18\x06 \x03(\t\x12\x34\n\x04meta\x18\x07 \x03(\x0b\x32&.conclave.v1.ServiceInstance.MetaEntry\x12\x0c\n\x04zone\x18\x08 \x01(\t\x12\x13\n\x06weight\x18\t \x01(\rH\x00\x88\x01\x01\x12\x1b\n\x0ewarning_weight\x18\n \x01(\rH\x01\x88\x01\x01\x12*\n\x06\x63hecks\x18\x0b \x03(\x0b\x32\x1a.conclave.v1.InstanceCheck\x12#\n\x06health\x18\x0c \x01(\x0e\x32\x13.conclave.v1.Health\x12\x1a\n\x12maintenance_reason\x18\r \x01(\t\x12\x0f\n\x07managed\x18\x0e \x01(\x08\x12\x14\n\x0cmod_revision\x18\x0f \x01(\x03\x12%\n\x07\x61\x62sence\x18\x10 \x01(\x0e\x32\x14.conclave.v1.Absence\x12/\n\x0bnode_checks\x18\x11 \x03(\x0b\x32\x1a.conclave.v1.InstanceCheck\x12\x15\n\rrecord_format\x18\x12 \x01(\t\x1a+\n\tMetaEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\t\n\x07_weightB\x11\n\x0f_warning_weight\"\x91\x04\n\rInstanceCheck\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05notes\x18\x03 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x04\x12\x0c\n\x04http\x18\x05 \x01(\t\x12\x0b\n\x03tcp\x18\x06 \x01(\t\x12\x0c\n\x04grpc\x18\x07 \x01(\t\x12\x0e\n\x06method\x18\x08 \x01(\t\x12\x38\n\x07headers\x18\t \x03(\x0b\x32\'.conclave.v1.InstanceCheck.HeadersEntry\x12\x10\n\x08grpc_tls\x18\n \x01(\x08\x12\x17\n\x0ftls_skip_verify\x18\x0b \x01(\x08\x12\x13\n\x0binterval_ms\x18\x0c \x01(\x04\x12\x12\n\ntimeout_ms\x18\r \x01(\x04\x12\x1e\n\x16success_before_passing\x18\x0e \x01(\r\x12\x1f\n\x17\x66\x61ilures_before_warning\x18\x0f \x01(\r\x12 \n\x18\x66\x61ilures_before_critical\x18\x10 \x01(\r\x12 \n\x13\x64\x65register_after_ms\x18\x11 \x01(\x04H\x00\x88\x01\x01\x12#\n\x06status\x18\x12 \x01(\x0e\x32\x13.conclave.v1.Health\x12\x0e\n\x06output\x18\x13 \x01(\t\x1a.\n\x0cHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x16\n\x14_deregister_after_ms\"?\n\x10RegistryResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\"\\\n\x0fRegisterRequest\x12.\n\x08instance\x18\x01 \x01(\x0b\x32\x1c.conclave.v1.ServiceInstance\x12\x19\n\x11keep_other_checks\x18\x02 \x01(\x08\">\n\x11\x44\x65registerRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\"\x83\x01\n\x0fSetCheckRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x10\n\x08\x63heck_id\x18\x04 \x01(\t\x12#\n\x06status\x18\x05 \x01(\x0e\x32\x13.conclave.v1.Health\x12\x0e\n\x06output\x18\x06 \x01(\t\"b\n\x15SetMaintenanceRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x0e\n\x06\x65nable\x18\x04 \x01(\x08\x12\x0e\n\x06reason\x18\x05 \x01(\t\"g\n\x0f\x41\x64\x64\x43heckRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12)\n\x05\x63heck\x18\x04 \x01(\x0b\x32\x1a.conclave.v1.InstanceCheck\"Q\n\x12RemoveCheckRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04node\x18\x03 \x01(\t\x12\x10\n\x08\x63heck_id\x18\x04 \x01(\t\"\xa2\x01\n\x14ReportAbsenceRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06record\x18\x02 \x01(\x0c\x12%\n\x07\x61\x62sence\x18\x03 \x01(\x0e\x32\x14.conclave.v1.Absence\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x1f\n\x12maintenance_reason\x18\x05 \x01(\tH\x00\x88\x01\x01\x42\x15\n\x13_maintenance_reason\"|\n\x15ReportAbsenceResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\x12\x1f\n\x12maintenance_reason\x18\x02 \x01(\tH\x00\x88\x01\x01\x42\x15\n\x13_maintenance_reason\"N\n\x13ListServicesRequest\x12\r\n\x05limit\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\x14\n\x0cserializable\x18\x03 \x01(\x08\"y\n\x0eServiceSummary\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07passing\x18\x02 \x01(\r\x12\x0f\n\x07warning\x18\x03 \x01(\r\x12\x10\n\x08\x63ritical\x18\x04 \x01(\r\x12\x13\n\x0bmaintenance\x18\x05 \x01(\r\x12\x10\n\x08starting\x18\x06 \x01(\r\"\x8b\x01\n\x14ListServicesResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\x12-\n\x08services\x18\x02 \x03(\x0b\x32\x1b.conclave.v1.ServiceSummary\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t\"\x99\x01\n\x14ListInstancesRequest\x12\x0f\n\x07service\x18\x01 \x01(\t\x12\r\n\x05limit\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x14\n\x0cserializable\x18\x04 \x01(\x08\x12\x0c\n\x04tags\x18\x05 \x03(\t\x12\x14\n\x0chealthy_only\x18\x06 \x01(\x08\x12\x13\n\x0b\x61\x62sent_only\x18\x07 \x01(\x08\"\x8e\x01\n\x15ListInstancesResponse\x12+\n\x06header\x18\x01 \x01(\x0b\x32\x1b.conclave.v1.ResponseHeader\x12/\n\tinstances\x18\x02 \x03(\x0b\x32\x1c.conclave.v1.ServiceInstance\x12\x17\n\x0fnext_page_token\x18\x03 \x01(\t*Y\n\x06Health\x12\x16\n\x12HEALTH_UNSPECIFIED\x10\x00\x12\x0b\n\x07PASSING\x10\x01\x12\x0b\n\x07WARNING\x10\x02\x12\x0c\n\x08\x43RITICAL\x10\x03\x12\x0f\n\x0bMAINTENANCE\x10\x04*=\n\x07\x41\x62sence\x12\x17\n\x13\x41\x42SENCE_UNSPECIFIED\x10\x00\x12\x0c\n\x08STARTING\x10\x01\x12\x0b\n\x07\x46\x41ILING\x10\x02\x32\xdb\x05\n\x08Registry\x12G\n\x08Register\x12\x1c.conclave.v1.RegisterRequest\x1a\x1d.conclave.v1.RegistryResponse\x12K\n\nDeregister\x12\x1e.conclave.v1.DeregisterRequest\x1a\x1d.conclave.v1.RegistryResponse\x12G\n\x08SetCheck\x12\x1c.conclave.v1.SetCheckRequest\x1a\x1d.conclave.v1.RegistryResponse\x12S\n\x0eSetMaintenance\x12\".conclave.v1.SetMaintenanceRequest\x1a\x1d.conclave.v1.RegistryResponse\x12G\n\x08\x41\x64\x64\x43heck\x12\x1c.conclave.v1.AddCheckRequest\x1a\x1d.conclave.v1.RegistryResponse\x12M\n\x0bRemoveCheck\x12\x1f.conclave.v1.RemoveCheckRequest\x1a\x1d.conclave.v1.RegistryResponse\x12V\n\rReportAbsence\x12!.conclave.v1.ReportAbsenceRequest\x1a\".conclave.v1.ReportAbsenceResponse\x12S\n\x0cListServices\x12 .conclave.v1.ListServicesRequest\x1a!.conclave.v1.ListServicesResponse\x12V\n\rListInstances\x12!.conclave.v1.ListInstancesRequest\x1a\".conclave.v1.ListInstancesResponseBh\n\x0f\x64\x65v.conclave.v1B\rRegistryProtoP\x01Z6github.com/conclave-dev/conclave/clients/go/conclavev1\xaa\x02\x0b\x43onclave.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,46 +37,46 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SERVICEINSTANCE_METAENTRY']._serialized_options = b'8\001'
   _globals['_INSTANCECHECK_HEADERSENTRY']._loaded_options = None
   _globals['_INSTANCECHECK_HEADERSENTRY']._serialized_options = b'8\001'
-  _globals['_HEALTH']._serialized_start=2717
-  _globals['_HEALTH']._serialized_end=2806
-  _globals['_ABSENCE']._serialized_start=2808
-  _globals['_ABSENCE']._serialized_end=2869
+  _globals['_HEALTH']._serialized_start=2740
+  _globals['_HEALTH']._serialized_end=2829
+  _globals['_ABSENCE']._serialized_start=2831
+  _globals['_ABSENCE']._serialized_end=2892
   _globals['_SERVICEINSTANCE']._serialized_start=70
-  _globals['_SERVICEINSTANCE']._serialized_end=601
-  _globals['_SERVICEINSTANCE_METAENTRY']._serialized_start=528
-  _globals['_SERVICEINSTANCE_METAENTRY']._serialized_end=571
-  _globals['_INSTANCECHECK']._serialized_start=604
-  _globals['_INSTANCECHECK']._serialized_end=1133
-  _globals['_INSTANCECHECK_HEADERSENTRY']._serialized_start=1063
-  _globals['_INSTANCECHECK_HEADERSENTRY']._serialized_end=1109
-  _globals['_REGISTRYRESPONSE']._serialized_start=1135
-  _globals['_REGISTRYRESPONSE']._serialized_end=1198
-  _globals['_REGISTERREQUEST']._serialized_start=1200
-  _globals['_REGISTERREQUEST']._serialized_end=1292
-  _globals['_DEREGISTERREQUEST']._serialized_start=1294
-  _globals['_DEREGISTERREQUEST']._serialized_end=1356
-  _globals['_SETCHECKREQUEST']._serialized_start=1359
-  _globals['_SETCHECKREQUEST']._serialized_end=1490
-  _globals['_SETMAINTENANCEREQUEST']._serialized_start=1492
-  _globals['_SETMAINTENANCEREQUEST']._serialized_end=1590
-  _globals['_ADDCHECKREQUEST']._serialized_start=1592
-  _globals['_ADDCHECKREQUEST']._serialized_end=1695
-  _globals['_REMOVECHECKREQUEST']._serialized_start=1697
-  _globals['_REMOVECHECKREQUEST']._serialized_end=1778
-  _globals['_REPORTABSENCEREQUEST']._serialized_start=1781
-  _globals['_REPORTABSENCEREQUEST']._serialized_end=1943
-  _globals['_REPORTABSENCERESPONSE']._serialized_start=1945
-  _globals['_REPORTABSENCERESPONSE']._serialized_end=2069
-  _globals['_LISTSERVICESREQUEST']._serialized_start=2071
-  _globals['_LISTSERVICESREQUEST']._serialized_end=2149
-  _globals['_SERVICESUMMARY']._serialized_start=2151
-  _globals['_SERVICESUMMARY']._serialized_end=2272
-  _globals['_LISTSERVICESRESPONSE']._serialized_start=2275
-  _globals['_LISTSERVICESRESPONSE']._serialized_end=2414
-  _globals['_LISTINSTANCESREQUEST']._serialized_start=2417
-  _globals['_LISTINSTANCESREQUEST']._serialized_end=2570
-  _globals['_LISTINSTANCESRESPONSE']._serialized_start=2573
-  _globals['_LISTINSTANCESRESPONSE']._serialized_end=2715
-  _globals['_REGISTRY']._serialized_start=2872
-  _globals['_REGISTRY']._serialized_end=3603
+  _globals['_SERVICEINSTANCE']._serialized_end=624
+  _globals['_SERVICEINSTANCE_METAENTRY']._serialized_start=551
+  _globals['_SERVICEINSTANCE_METAENTRY']._serialized_end=594
+  _globals['_INSTANCECHECK']._serialized_start=627
+  _globals['_INSTANCECHECK']._serialized_end=1156
+  _globals['_INSTANCECHECK_HEADERSENTRY']._serialized_start=1086
+  _globals['_INSTANCECHECK_HEADERSENTRY']._serialized_end=1132
+  _globals['_REGISTRYRESPONSE']._serialized_start=1158
+  _globals['_REGISTRYRESPONSE']._serialized_end=1221
+  _globals['_REGISTERREQUEST']._serialized_start=1223
+  _globals['_REGISTERREQUEST']._serialized_end=1315
+  _globals['_DEREGISTERREQUEST']._serialized_start=1317
+  _globals['_DEREGISTERREQUEST']._serialized_end=1379
+  _globals['_SETCHECKREQUEST']._serialized_start=1382
+  _globals['_SETCHECKREQUEST']._serialized_end=1513
+  _globals['_SETMAINTENANCEREQUEST']._serialized_start=1515
+  _globals['_SETMAINTENANCEREQUEST']._serialized_end=1613
+  _globals['_ADDCHECKREQUEST']._serialized_start=1615
+  _globals['_ADDCHECKREQUEST']._serialized_end=1718
+  _globals['_REMOVECHECKREQUEST']._serialized_start=1720
+  _globals['_REMOVECHECKREQUEST']._serialized_end=1801
+  _globals['_REPORTABSENCEREQUEST']._serialized_start=1804
+  _globals['_REPORTABSENCEREQUEST']._serialized_end=1966
+  _globals['_REPORTABSENCERESPONSE']._serialized_start=1968
+  _globals['_REPORTABSENCERESPONSE']._serialized_end=2092
+  _globals['_LISTSERVICESREQUEST']._serialized_start=2094
+  _globals['_LISTSERVICESREQUEST']._serialized_end=2172
+  _globals['_SERVICESUMMARY']._serialized_start=2174
+  _globals['_SERVICESUMMARY']._serialized_end=2295
+  _globals['_LISTSERVICESRESPONSE']._serialized_start=2298
+  _globals['_LISTSERVICESRESPONSE']._serialized_end=2437
+  _globals['_LISTINSTANCESREQUEST']._serialized_start=2440
+  _globals['_LISTINSTANCESREQUEST']._serialized_end=2593
+  _globals['_LISTINSTANCESRESPONSE']._serialized_start=2596
+  _globals['_LISTINSTANCESRESPONSE']._serialized_end=2738
+  _globals['_REGISTRY']._serialized_start=2895
+  _globals['_REGISTRY']._serialized_end=3626
 # @@protoc_insertion_point(module_scope)

@@ -31,7 +31,7 @@ STARTING: Absence
 FAILING: Absence
 
 class ServiceInstance(_message.Message):
-    __slots__ = ("service", "id", "node", "host", "port", "tags", "meta", "zone", "weight", "warning_weight", "checks", "health", "maintenance_reason", "managed", "mod_revision", "absence", "node_checks")
+    __slots__ = ("service", "id", "node", "host", "port", "tags", "meta", "zone", "weight", "warning_weight", "checks", "health", "maintenance_reason", "managed", "mod_revision", "absence", "node_checks", "record_format")
     class MetaEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -56,6 +56,7 @@ class ServiceInstance(_message.Message):
     MOD_REVISION_FIELD_NUMBER: _ClassVar[int]
     ABSENCE_FIELD_NUMBER: _ClassVar[int]
     NODE_CHECKS_FIELD_NUMBER: _ClassVar[int]
+    RECORD_FORMAT_FIELD_NUMBER: _ClassVar[int]
     service: str
     id: str
     node: str
@@ -73,7 +74,8 @@ class ServiceInstance(_message.Message):
     mod_revision: int
     absence: Absence
     node_checks: _containers.RepeatedCompositeFieldContainer[InstanceCheck]
-    def __init__(self, service: _Optional[str] = ..., id: _Optional[str] = ..., node: _Optional[str] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., tags: _Optional[_Iterable[str]] = ..., meta: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., warning_weight: _Optional[int] = ..., checks: _Optional[_Iterable[_Union[InstanceCheck, _Mapping]]] = ..., health: _Optional[_Union[Health, str]] = ..., maintenance_reason: _Optional[str] = ..., managed: _Optional[bool] = ..., mod_revision: _Optional[int] = ..., absence: _Optional[_Union[Absence, str]] = ..., node_checks: _Optional[_Iterable[_Union[InstanceCheck, _Mapping]]] = ...) -> None: ...
+    record_format: str
+    def __init__(self, service: _Optional[str] = ..., id: _Optional[str] = ..., node: _Optional[str] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., tags: _Optional[_Iterable[str]] = ..., meta: _Optional[_Mapping[str, str]] = ..., zone: _Optional[str] = ..., weight: _Optional[int] = ..., warning_weight: _Optional[int] = ..., checks: _Optional[_Iterable[_Union[InstanceCheck, _Mapping]]] = ..., health: _Optional[_Union[Health, str]] = ..., maintenance_reason: _Optional[str] = ..., managed: _Optional[bool] = ..., mod_revision: _Optional[int] = ..., absence: _Optional[_Union[Absence, str]] = ..., node_checks: _Optional[_Iterable[_Union[InstanceCheck, _Mapping]]] = ..., record_format: _Optional[str] = ...) -> None: ...
 
 class InstanceCheck(_message.Message):
     __slots__ = ("id", "name", "notes", "ttl_ms", "http", "tcp", "grpc", "method", "headers", "grpc_tls", "tls_skip_verify", "interval_ms", "timeout_ms", "success_before_passing", "failures_before_warning", "failures_before_critical", "deregister_after_ms", "status", "output")
