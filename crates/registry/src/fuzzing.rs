@@ -3,12 +3,13 @@
 use conclave_wire::conclave::v1 as pb;
 use prost::Message as _;
 
-use crate::{Instance, InstanceKey, Write, record, store};
+use crate::{Instance, InstanceKey, RecordFormat, Write, record, store};
 
 /// Reads the input in each format. An accepted instance must survive every form in which it is stored.
 pub fn registry(input: &[u8]) {
     let key = InstanceKey::new("web", "a", "");
-    for instance in record::decode(&key, input).into_iter().chain(store::decode(&key, input).ok()) {
+    let of_frameworks = RecordFormat::ALL.into_iter().filter_map(|format| format.decode(&key, input).ok());
+    for instance in of_frameworks.chain(record::decode(&key, input)).chain(store::decode(&key, input).ok()) {
         assert_eq!(pb::ServiceInstance::from(&instance).checks.len(), instance.checks.len());
     }
     if let Some(key) = InstanceKey::from_internal(input) {

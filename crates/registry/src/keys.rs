@@ -8,7 +8,7 @@
 //! | `conclave/registry/_nodes/NAME` | The record of a node, under its name in lower case |
 //! | `conclave/heartbeats/SERVICE/SUFFIX/CHECK` | Empty. Attached to the lease of a TTL check |
 //! | `conclave/absent/SERVICE/SUFFIX` | A supervised program that has no endpoint record. Attached to its own lease |
-//! | `conclave/services/SERVICE` | A further prefix that holds endpoint records of the service |
+//! | `conclave/services/SERVICE` | A further prefix that holds records of the service, and their format if it is a framework's |
 //! | `conclave/checks/SERVICE/SUFFIX` | A check that a client defined directly |
 //!
 //! A *managed* instance was registered through the registry, and its suffix is `ID` or `ID@NODE`, percent-encoded. A

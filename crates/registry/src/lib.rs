@@ -18,6 +18,7 @@
 //!   instance has no checks, the leader writes the record again.
 //! - A catalog is served only when it is complete. It stays readable without a leader.
 //! - The catalog has no absent instance (`absence`), so no front end can send it traffic.
+//! - A framework's record (`framework`) is served only where root has named its format, and is never written.
 //! - Time without a leader never counts against an instance.
 //! - A cluster that does not use the registry has no catalog, and the registry writes nothing to it.
 
@@ -29,7 +30,9 @@ pub mod consul_records;
 mod departure;
 mod error;
 mod essential;
+mod exposure;
 mod follower;
+mod framework;
 mod freshness;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
@@ -71,6 +74,8 @@ pub use catalog::{Catalog, Service};
 pub use change::{Change, MAX_CHECKS};
 pub use error::RegistryError;
 pub use essential::propose_essential;
+pub use exposure::{Exposure, FORMATS_LEVEL, put_names_format, require_formats_level, txn_names_format};
+pub use framework::{RecordFormat, SkipReason};
 pub use freshness::{CUT_OFF_AFTER, STALENESS_RESOLUTION};
 pub use heartbeat::HEARTBEAT_VIEW_TIMEOUT;
 pub use host::Host;

@@ -11,7 +11,7 @@ use std::{borrow::Cow, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Alias, Host, InstanceKey, NODES,
+    Alias, Host, InstanceKey, NODES, RecordFormat,
     probe::{Probe, ProbeOptions},
 };
 
@@ -146,6 +146,9 @@ pub struct Instance {
     /// False for a plain endpoint record, which its client maintains.
     #[serde(skip)]
     pub managed: bool,
+    /// Set for a framework's own record, which only that framework may change.
+    #[serde(skip)]
+    pub record_format: Option<RecordFormat>,
     #[serde(skip)]
     pub create_revision: i64,
     #[serde(skip)]

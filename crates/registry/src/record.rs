@@ -75,18 +75,31 @@ pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
     let labels = metadata.labels;
     let tags = labels.get("tags").into_iter().flat_map(|tags| tags.split(',')).map(str::trim);
     Some(Instance {
-        service: key.service.clone(),
-        suffix: key.suffix.clone(),
-        id: key.suffix.clone(),
-        node: Box::default(),
-        host,
-        port,
         zone: metadata.zone,
         tags: tags.filter(|tag| !tag.is_empty()).map(Box::from).collect(),
         meta: labels.into_iter().collect(),
         weight: metadata.weight,
         warning_weight: metadata.weight,
         checks: if metadata.healthy { Box::default() } else { failing("the instance reports that it is unhealthy") },
+        ..unmanaged(key, host, port)
+    })
+}
+
+/// Returns the instance of a record that has only an address.
+pub(crate) fn unmanaged(key: &InstanceKey, host: Host, port: u16) -> Instance {
+    Instance {
+        service: key.service.clone(),
+        suffix: key.suffix.clone(),
+        id: key.suffix.clone(),
+        node: Box::default(),
+        host,
+        port,
+        zone: Box::default(),
+        tags: Box::default(),
+        meta: Box::default(),
+        weight: 1,
+        warning_weight: 1,
+        checks: Box::default(),
         maintenance: None,
         consul: None,
         absence: None,
@@ -95,9 +108,18 @@ pub(crate) fn decode(key: &InstanceKey, value: &[u8]) -> Option<Instance> {
         withdrawn: false,
         lacks_record: false,
         managed: false,
+        record_format: None,
         create_revision: 0,
         mod_revision: 0,
-    })
+    }
+}
+
+/// Returns the instance to which the record at `key` belongs. That differs from `key` only for a spare record.
+pub(crate) fn owner(mut key: InstanceKey, value: &[u8]) -> InstanceKey {
+    if let Some(address) = address_of_spare(&key.suffix, value) {
+        key.suffix = address.into();
+    }
+    key
 }
 
 /// Returns the address if `suffix` has the form `ADDRESS#LEASE` and `value` is a record of that address. A client writes

@@ -5,9 +5,10 @@
 //! directly. The module `keys` describes all keys.
 //!
 //! A service may also have one *exposed* prefix. If `web` exposes `/apps/web/`, then a record at `/apps/web/1`
-//! describes the same instance as one at `web/1` would.
+//! describes the same instance as one at `web/1` would. If the prefix is exposed with a format, it holds a framework's
+//! records instead (`framework`).
 
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
 use conclave_state::{
@@ -18,7 +19,7 @@ use conclave_wire::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Check, CheckKind, Health, Instance, InstanceKey,
+    Check, CheckKind, Exposure, Health, Instance, InstanceKey, RecordFormat,
     keys::{self, ABSENT, CHECKS_PREFIX, EXPOSED, REGISTRATIONS},
     probe::Definition,
     record, truncated,
@@ -153,42 +154,46 @@ pub(crate) fn scan(
 /// Maps keys to instances and back.
 pub(crate) struct Sources {
     /// Service names and their exposed prefixes, sorted by name.
-    exposed: Vec<(Box<str>, Bytes)>,
+    exposed: Vec<(Box<str>, Exposure)>,
+    /// For each prefix with a format, the services that expose it. Any value may be such a record, so every key of the
+    /// store is looked up here.
+    frameworks: HashMap<Bytes, Vec<(Box<str>, RecordFormat)>>,
 }
 
 impl Sources {
     pub(crate) fn read(view: &ReadView) -> Self {
-        #[derive(Deserialize)]
-        struct Exposed {
-            prefix: String,
-        }
-        let mut exposed = Vec::new();
+        let mut exposed: Vec<(Box<str>, Exposure)> = Vec::new();
         let rest = scan(view, prefix_range(EXPOSED), MAX_EXPOSED, &mut |kv| {
             let service = String::from_utf8_lossy(&kv.key[EXPOSED.len()..]);
-            match serde_json::from_slice(kv.value) {
-                Ok(Exposed { prefix }) if !prefix.is_empty() && keys::is_plain_record_name(&service) => {
-                    exposed.push((service.into(), prefix.into()));
-                }
+            match Exposure::decode(kv.value) {
+                Some(exposure) if keys::is_plain_record_name(&service) => exposed.push((service.into(), exposure)),
                 _ => tracing::warn!(key = %kv.key.escape_ascii(), "ignoring invalid exposed service"),
             }
         });
         if rest.is_some() {
             tracing::warn!(limit = MAX_EXPOSED, "too many exposed services; ignoring those above the limit");
         }
-        Self { exposed }
+
+        let mut frameworks: HashMap<Bytes, Vec<_>> = HashMap::new();
+        for (service, Exposure { prefix, format }) in &exposed {
+            if let Some(format) = format {
+                frameworks.entry(prefix.clone().into()).or_default().push((service.clone(), *format));
+            }
+        }
+        Self { exposed, frameworks }
     }
 
     /// The ranges that can hold instances. A plain record's service name starts with a letter or digit, and so do the
     /// registry's own keys. The keys of Kubernetes, which start with a slash, are not read.
     pub(crate) fn ranges(&self) -> Vec<KeyRange> {
         let named = KeyRange::Between { from: Bytes::from_static(b"0"), to: prefix_end(b"z") };
-        self.exposed.iter().map(|(_, prefix)| prefix_range(prefix)).chain([named]).collect()
+        self.exposed.iter().map(|(_, exposure)| prefix_range(exposure.prefix.as_bytes())).chain([named]).collect()
     }
 
     /// Returns how much of a change to `key` must be read for [`Self::instances_of`]. An endpoint record is recognized
     /// by its value, so both the old and the new value are needed. For any other key, the name is enough.
     pub(crate) fn parts_to_read(&self, key: &[u8]) -> mvcc::Needs {
-        let is_exposed = self.exposed.iter().any(|(_, prefix)| key.starts_with(prefix));
+        let is_exposed = self.exposed.iter().any(|(_, exposure)| key.starts_with(exposure.prefix.as_bytes()));
         if is_exposed || InstanceKey::from_endpoint(key).is_some() {
             mvcc::Needs::BothValues
         } else {
@@ -202,33 +207,42 @@ impl Sources {
         if let Some(instance) = InstanceKey::from_internal(key) {
             return vec![instance];
         }
-        if !is_endpoint_record(value) {
-            return Vec::new();
+
+        let mut instances = self.framework_instances_of(key, value);
+        if is_endpoint_record(value) {
+            let exposed = self.exposed.iter().filter(|(_, exposure)| exposure.format.is_none());
+            let exposed = exposed.filter_map(|(service, exposure)| {
+                InstanceKey::from_parts(service, key.strip_prefix(exposure.prefix.as_bytes())?)
+            });
+            instances.extend(exposed.chain(InstanceKey::from_endpoint(key)).map(|key| record::owner(key, value)));
         }
-        let exposed = self.exposed.iter();
-        let exposed =
-            exposed.filter_map(|(service, prefix)| InstanceKey::from_parts(service, key.strip_prefix(&prefix[..])?));
-        let merge_spare = |mut instance: InstanceKey| {
-            if let Some(address) = record::address_of_spare(&instance.suffix, value) {
-                instance.suffix = address.into();
-            }
-            instance
+        instances
+    }
+
+    /// Returns the instances that a key describes as a framework's record. Such a key has no slash after its prefix.
+    fn framework_instances_of(&self, key: &[u8], value: &[u8]) -> Vec<InstanceKey> {
+        let (prefix, suffix) = key.split_at(key.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1));
+        let described = |(service, format): &(Box<str>, RecordFormat)| {
+            InstanceKey::from_parts(service, suffix).filter(|instance| format.decode(instance, value).is_ok())
         };
-        exposed.chain(InstanceKey::from_endpoint(key)).map(merge_spare).collect()
+        self.frameworks.get(prefix).into_iter().flatten().filter_map(described).collect()
     }
 
     /// Reads an instance from the first of these keys that describes it:
     ///
     /// 1. `conclave/registry/SERVICE/SUFFIX`, the registration of a managed instance.
     /// 2. `SERVICE/SUFFIX`, a plain record, which a client wrote itself.
-    /// 3. `SUFFIX` under the service's exposed prefix, also a plain record.
+    /// 3. `SUFFIX` under the service's exposed prefix, also a plain record, or else a framework's record.
     /// 4. `conclave/checks/SERVICE/SUFFIX`, the definition of a check that contains a plain record.
     pub(crate) fn instance(&self, view: &ReadView, key: &InstanceKey) -> Option<Instance> {
         let record_at = |stored_key: &[u8]| plain_record(view, key, stored_key);
         let exposed = || {
             let at = self.exposed.binary_search_by(|(service, _)| service.cmp(&key.service)).ok()?;
-            let (_, prefix) = &self.exposed[at];
-            record_at(&[&prefix[..], key.suffix.as_bytes()].concat())
+            let (_, Exposure { prefix, format }) = &self.exposed[at];
+            let stored_key = [prefix.as_bytes(), key.suffix.as_bytes()].concat();
+            let Some(format) = format else { return record_at(&stored_key) };
+            let kv = mvcc::get(&view.view, &stored_key)?;
+            Some(with_revisions(format.decode(key, &kv.value).ok()?, &kv))
         };
         let definition = || {
             let kv = mvcc::get(&view.view, &key.under(CHECKS_PREFIX))?;

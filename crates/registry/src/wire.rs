@@ -137,6 +137,7 @@ impl TryFrom<pb::ServiceInstance> for Instance {
             withdrawn: false,
             lacks_record: false,
             managed: true,
+            record_format: None,
             create_revision: 0,
             mod_revision: 0,
         })
@@ -370,7 +371,7 @@ impl From<&Instance> for pb::ServiceInstance {
             health: pb::Health::from(instance.health()).into(),
             maintenance_reason: maintenance.unwrap_or_default().to_owned(),
             managed: instance.managed,
-            record_format: String::new(),
+            record_format: instance.record_format.map(|format| format.as_str().to_owned()).unwrap_or_default(),
             mod_revision: instance.mod_revision,
             absence: match instance.absence {
                 None => pb::Absence::Unspecified.into(),

@@ -7,6 +7,7 @@
 //! *charged*: its bytes are reserved from the member's memory budget.
 
 use bytes::Bytes;
+use conclave_registry::{put_names_format, require_formats_level, txn_names_format};
 use conclave_state::{
     error::Error,
     memory::{Budget, Charge, Pool, UNCHARGED_BYTES},
@@ -80,6 +81,10 @@ pub(crate) async fn put(api: &Api, message: Bytes, metadata: Metadata) -> Result
     state::check_put(&request)?;
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Put(&request)).await?;
+    if put_names_format(&request) {
+        // This rare step is boxed, to keep the future of every put small.
+        Box::pin(require_formats_level(&api.handle)).await?;
+    }
     let _in_flight = metadata.admit_write(api, size)?;
     let response = api.handle.propose_for(caller, command::Kind::Put(request), metadata.idempotency).await?;
     Ok(encoded_response!(api, response, Put))
@@ -93,6 +98,9 @@ pub(crate) async fn put_numbered(api: &Api, message: Bytes, metadata: Metadata) 
     state::check_put(&put)?;
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::PutBelow(&put)).await?;
+    if put_names_format(&put) {
+        Box::pin(require_formats_level(&api.handle)).await?;
+    }
     let _in_flight = metadata.admit_write(api, size)?;
     let command = command::Kind::PutNumbered(PutNumbered { put: Some(put) });
     let reply = response_with_header!(api, api.handle.propose_for(caller, command, metadata.idempotency).await?, Put);
@@ -127,6 +135,9 @@ pub(crate) async fn txn(api: &Api, message: Bytes, metadata: Metadata) -> Result
     }
     api.check_size(size)?;
     let caller = api.permit(&metadata, &Request::Txn(&request)).await?;
+    if txn_names_format(&request) {
+        Box::pin(require_formats_level(&api.handle)).await?;
+    }
     let _in_flight = metadata.admit_write(api, size)?;
     let reply = api.propose_write(&metadata, caller, command::Kind::Txn(request), metadata.idempotency.clone()).await?;
     let response = response_with_header!(api, reply, Txn);

@@ -2,6 +2,7 @@
 
 mod catalog;
 mod formats;
+mod frameworks;
 mod health;
 mod large_services;
 mod slots;

@@ -64,7 +64,9 @@ fn why_unusable(import: &Import, instances: &[ServiceInstance]) -> String {
         }
     }
 
-    if serving.iter().any(|instance| instance.host.parse::<IpAddr>().is_ok_and(|ip| !ip.is_loopback())) {
+    if serving.iter().all(|instance| !instance.record_format.is_empty()) {
+        "the healthy instances are a framework's own records, which an import does not read".to_owned()
+    } else if serving.iter().any(|instance| instance.host.parse::<IpAddr>().is_ok_and(|ip| !ip.is_loopback())) {
         format!(
             "the catalog has healthy instances, but an import reads only the records under {name}/, and not a prefix \
              from `conclavectl service expose`; if they are there, another Event has the cause"
