@@ -263,6 +263,7 @@ interface ServiceInstance {
   health: Health;
   maintenance_reason?: string;
   managed?: boolean;
+  record_format?: string;
   absence?: "STARTING" | "FAILING";
   mod_revision: Int64;
 }

@@ -243,6 +243,14 @@ test("plain records are deregistered, also under an exposed prefix, and other ke
   assert.equal(await stored("plain/b"), "unrelated");
 });
 
+test("a framework's record is shown without a way to change it", async () => {
+  await ctl("put order.rpc/7587889 192.0.2.1:8080");
+  await ctl("service expose order.rpc --format=address");
+  await tab.visit("service?name=order.rpc");
+  await tab.see(/192\.0\.2\.1:8080.*its framework keeps this record/s, "tr");
+  assert.equal(await tab.page.getByRole("button", { name: /Deregister|maintenance/ }).count(), 0);
+});
+
 test("a supervised program that is starting or failing is shown with its reason", async () => {
   const report = (address, absence, reason) =>
     cluster.call("conclave/registry/reportabsence", {

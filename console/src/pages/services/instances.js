@@ -84,10 +84,13 @@ export function ServicePage({ params }) {
   const offersMaintenance = (instance) =>
     isNodeInMaintenance(instance) ? mayWrite(prefixRange(`${NODES}/`)) : instance.managed || instance.absence;
   /** @param {ServiceInstance} instance */
+  const offersDeregistration = ({ record_format, absence, health }) =>
+    !record_format && (!absence || health === "MAINTENANCE");
+  /** @param {ServiceInstance} instance */
   const actions = (instance) => html`
     <div class="actions">
       ${offersMaintenance(instance) && html`<${MaintenanceButton} instance=${instance} onOpen=${() => setInDialog(instance)} />`}
-      ${(!instance.absence || instance.health === "MAINTENANCE") && html`<${DeregisterButton} instance=${instance} onDone=${onDeregistered} />`}
+      ${offersDeregistration(instance) && html`<${DeregisterButton} instance=${instance} onDone=${onDeregistered} />`}
     </div>`;
   /** @type {import("../../components/table.js").Column<ServiceInstance>[]} */
   const columns = [
@@ -137,8 +140,14 @@ function healthCell(instance) {
 }
 
 /** @param {ServiceInstance} instance */
+function whyNoChecks({ managed, record_format }) {
+  if (record_format) return `None: its framework keeps this record, in the format ${record_format}`;
+  return managed ? "No checks of its own" : "Unknown: the client that wrote the record may run its own";
+}
+
+/** @param {ServiceInstance} instance */
 function checkList(instance) {
-  const { checks = [], node_checks = [], managed, maintenance_reason } = instance;
+  const { checks = [], node_checks = [], maintenance_reason } = instance;
   const ofNode = node_checks.find(({ id }) => id === NODE_MAINTENANCE_CHECK);
   const rows = [...checks, ...node_checks]
     .filter((check) => check !== ofNode)
@@ -148,11 +157,10 @@ function checkList(instance) {
       <div>${longText(label)}: ${stateOf(instance, status).toLowerCase()}</div>
       <div class="muted small">${longText(output)}</div>`;
     });
-  const none = managed ? "No checks of its own" : "Unknown: the client that wrote the record may run its own";
   // An instance that has no reason of its own is listed with that of its node.
   const ownReason = maintenance_reason !== ofNode?.output && maintenance_reason;
   return html`
-    ${rows.length > 0 ? rows : html`<span class="muted">${none}</span>`}
+    ${rows.length > 0 ? rows : html`<span class="muted">${whyNoChecks(instance)}</span>`}
     ${ownReason && html`<div class="muted small">Maintenance: ${longText(ownReason)}</div>`}
     ${ofNode && html`<div>Its node is in maintenance</div><div class="muted small">${longText(ofNode.output ?? "")}</div>`}`;
 }
