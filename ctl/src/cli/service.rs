@@ -2,9 +2,13 @@
 
 use std::{ffi::OsString, time::Duration};
 
-use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use clap::{
+    ArgGroup, Args, Subcommand, ValueEnum,
+    builder::{PossibleValuesParser, TypedValueParser},
+};
 use conclave_client::Check;
 use conclave_net::url::Url;
+use conclave_registry::RecordFormat;
 
 use super::{CheckTarget, Probing, Supervision, concurrency::http_url, own_host, probe, value};
 use crate::failure::Failure;
@@ -69,14 +73,17 @@ warn, or enter maintenance while it is healthy.")]
         #[arg(long, conflicts_with = "reason")]
         disable: bool,
     },
-    /// Serve the records under another key prefix as a service, in DNS and the other front ends
+    /// Serve the records under another key prefix, or those of a framework, as a service, in DNS and the other front ends
     Expose {
         service: String,
         /// Prefix of the records [default: SERVICE/, which is always served]
         #[arg(long)]
         prefix: Option<String>,
+        /// Read a framework's own records: `address` for a bare HOST:PORT as in go-zero, or `kitex`
+        #[arg(long, value_parser = record_format())]
+        format: Option<RecordFormat>,
         /// Stop serving the prefix
-        #[arg(long, conflicts_with = "prefix")]
+        #[arg(long, conflicts_with_all = ["prefix", "format"])]
         remove: bool,
     },
     /// Show the instances of a service and follow changes
@@ -229,6 +236,11 @@ impl ServiceInstance {
     pub(crate) fn is_managed(&self) -> bool {
         self.managed != ManagedOptions::default() || (self.probing != Probing::default() && !self.has_program())
     }
+}
+
+fn record_format() -> impl TypedValueParser<Value = RecordFormat> {
+    PossibleValuesParser::new(RecordFormat::ALL.map(RecordFormat::as_str))
+        .try_map(|name| RecordFormat::ALL.into_iter().find(|format| format.as_str() == name).ok_or("unknown format"))
 }
 
 fn tag(text: &str) -> Result<String, &'static str> {

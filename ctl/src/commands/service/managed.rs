@@ -99,7 +99,12 @@ pub(super) async fn explain_if_plain(
 ) -> Result<(), Failure> {
     if matches!(outcome, Err(Error::Refused { code: Code::NotFound, .. } | Error::NoSuch(_))) {
         let listed = client.registry().instances(&name.service).await.unwrap_or_default();
-        if listed.iter().any(|instance| !instance.managed && instance.id == name.id) {
+        if let Some(instance) = listed.iter().find(|instance| !instance.managed && instance.id == name.id) {
+            if !instance.record_format.is_empty() {
+                let text = format!("{:?} of service {:?} is a framework's own record", name.id, name.service);
+                return Err(Failure::new(code::ERROR, text)
+                    .hint("Conclave only reads such a key. Stop its process to take it out of service."));
+            }
             let text = format!("{:?} of service {:?} is a plain record, not a managed instance", name.id, name.service);
             return Err(Failure::new(code::ERROR, text).hint(
                 "Stop its process to take it out of service, or register it with --detach or --ttl to manage it. \
@@ -147,7 +152,8 @@ impl From<CheckStatus> for Health {
     }
 }
 
-pub(super) async fn list_services(client: &Client, is_json: bool) -> Result<(), Failure> {
+/// Prints the services, and returns whether there are any.
+pub(super) async fn list_services(client: &Client, is_json: bool) -> Result<bool, Failure> {
     let describe = |ServiceSummary { name, passing, warning, critical, maintenance, starting }| {
         if is_json {
             json!({
@@ -162,13 +168,16 @@ pub(super) async fn list_services(client: &Client, is_json: bool) -> Result<(), 
             )
         }
     };
-    print_lines(client.registry().services().await?.into_iter().map(describe), is_json)
+    let services = client.registry().services().await?;
+    let has_any = !services.is_empty();
+    print_lines(services.into_iter().map(describe), is_json).map(|()| has_any)
 }
 
-pub(super) async fn show_health(client: &Client, service: &str, is_json: bool) -> Result<(), Failure> {
+/// Prints the instances, and returns whether there are any.
+pub(super) async fn show_health(client: &Client, service: &str, is_json: bool) -> Result<bool, Failure> {
     let instances = client.registry().instances(service).await?;
     let describe = |instance| if is_json { vec![as_json(instance).to_string()] } else { as_lines(instance) };
-    print_lines(instances.iter().flat_map(describe), is_json)
+    print_lines(instances.iter().flat_map(describe), is_json).map(|()| !instances.is_empty())
 }
 
 /// Names the supervised programs that clients do not discover. Standard output has only instances that they do.
@@ -220,6 +229,7 @@ fn as_json(instance: &registry::ServiceInstance) -> Value {
         "tags": instance.tags,
         "labels": instance.meta,
         "managed": instance.managed,
+        "record_format": instance.record_format,
         "maintenance_reason": instance.maintenance_reason,
         "checks": instance.checks.iter().map(check).collect::<Vec<_>>(),
         "node_checks": instance.node_checks.iter().map(check).collect::<Vec<_>>(),

@@ -8,13 +8,15 @@
 //!   goes through the Registry API (`managed`). With only `--check`, it is a plain record that the cluster probes.
 
 mod absence;
+mod discovered;
+mod expose;
 mod listing;
 mod managed;
 mod serving;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use conclave_client::{Client, DiscoveredInstance, Discovery, Error, Record};
+use conclave_client::{Client, DiscoveredInstance, Error, Record};
 use conclave_supervisor::Stop;
 use conclave_wire::etcdserverpb as pb;
 use serde_json::json;
@@ -25,7 +27,8 @@ use crate::{
     failure::{Failure, code},
     holding::{program_check::ProgramCheck, readiness::InstanceReadiness},
     invocation::Invocation,
-    print::{Format, emit, escaped, escaped_json, library_log, warn},
+    print::{Format, emit, escaped, escaped_json, library_log, notice, warn},
+    znodes,
 };
 
 const DEFAULT_WITHDRAW_AFTER: Duration = Duration::from_secs(10);
@@ -48,7 +51,11 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
             let outcome = managed::deregister(&client, &instance).await;
             managed::explain_if_plain(&client, &instance, outcome).await?;
         }
-        Service::Health { service } => managed::show_health(&client, &service, is_json).await?,
+        Service::Health { service } => {
+            if !managed::show_health(&client, &service, is_json).await? {
+                explain_empty(&invocation, &format!("The catalog has no instance of {service}.")).await;
+            }
+        }
         Service::Heartbeat { instance, status, note, check_id } => {
             let check = check_id.unwrap_or_default();
             let note = note.unwrap_or_default();
@@ -65,43 +72,29 @@ pub(super) async fn run(globals: &Globals, command: Service) -> Result<(), Failu
             }
         }
         Service::Expose { service, remove: true, .. } => client.registry().unexpose(&service).await?,
-        Service::Expose { service, prefix, .. } => {
-            client.registry().expose(&service, prefix.as_ref().unwrap_or(&service)).await?
+        Service::Expose { service, prefix, format, .. } => {
+            expose::run(&invocation, &client, &service, prefix.as_ref().unwrap_or(&service), format, is_json).await?;
         }
-        Service::List { service: None } => managed::list_services(&client, is_json).await?,
+        Service::List { service: None } => {
+            if !managed::list_services(&client, is_json).await? {
+                explain_empty(&invocation, "The catalog has no service.").await;
+            }
+        }
         Service::List { service: Some(service) } => {
-            let discovery = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
-            print_lines(instances(&discovery).values().map(|instance| describe("", instance, is_json)), is_json)?;
-            managed::warn_of_absent(&client, &service).await;
+            if !discovered::list(&client, &service, is_json).await? {
+                explain_empty(&invocation, &format!("Clients discover no instance of {service}.")).await;
+            }
         }
-        Service::Watch { service } => {
-            let service = Discovery::begin(&client, &service).await.map_err(Fault::from)?;
-            library_log::show()?;
-            watch(&service, &mut stop, is_json).await?;
-        }
+        Service::Watch { service } => discovered::watch(&client, &service, &mut stop, is_json).await?,
     }
     Ok(())
 }
 
-/// Prints the instances, and then each change, until a signal arrives.
-async fn watch(service: &Discovery, stop: &mut Stop, is_json: bool) -> Result<(), Failure> {
-    let mut changes = service.subscribe();
-    let mut known = BTreeMap::new();
-    loop {
-        let current = instances(service);
-        for (_, removed) in known.iter().filter(|(id, _)| !current.contains_key(*id)) {
-            show("-", removed, is_json)?;
-        }
-        for new in current.values().filter(|instance| known.get(&instance.id) != Some(*instance)) {
-            show(if known.contains_key(&new.id) { "~" } else { "+" }, new, is_json)?;
-        }
-        known = current;
-
-        tokio::select! {
-            changed = changes.next() => changed.map_err(Fault::from)?,
-            () = stop.requested() => return Ok(()),
-        }
-    }
+/// Says on the standard error that a list is empty, and what it does not cover.
+async fn explain_empty(invocation: &Invocation, statement: &str) {
+    notice(escaped(statement));
+    let omitted = "The catalog does not list the instances that register in ZooKeeper.";
+    znodes::note_if_present(&invocation.client(), omitted).await;
 }
 
 /// Returns the instance that the arguments describe, and a warning if they are valid but unusual.
@@ -212,13 +205,6 @@ async fn register(
     readiness.fail();
     registration.leave().await;
     Ok(())
-}
-
-/// Returns the instances. Invalid records are skipped, as clients do, with a warning.
-fn instances(service: &Discovery) -> BTreeMap<String, DiscoveredInstance> {
-    let (found, rejected) = service.instances();
-    rejected.iter().for_each(warn);
-    found.into_iter().map(|found| (found.id.clone(), found)).collect()
 }
 
 fn show(sign: &str, instance: &DiscoveredInstance, is_json: bool) -> Result<(), Failure> {

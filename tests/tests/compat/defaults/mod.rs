@@ -3,6 +3,7 @@
 mod absence;
 mod access;
 mod ctl;
+mod frameworks;
 mod peers;
 mod server;
 mod state;

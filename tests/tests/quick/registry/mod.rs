@@ -3,6 +3,7 @@
 mod access;
 mod aliases;
 mod checks;
+mod frameworks;
 mod large_services;
 mod nodes;
 mod outages;
