@@ -122,11 +122,13 @@ impl Leader {
         done.filter(|_| stayed_protected).ok_or(Error::SessionLost)
     }
 
-    /// Returns whether the work should return: the candidate was [asked to stop](Client::lead_until) or dropped, or the
-    /// leadership may be lost. Blocking work should check this between its steps.
+    /// Returns whether the work should return: the candidate was [asked to stop](Client::lead_until) or dropped, the
+    /// leadership is being [handed over](Client::hand_over), or it may be lost. Blocking work should check this between its steps.
     #[must_use]
     pub fn should_stop(&self) -> bool {
-        self.stop.as_ref().is_some_and(|stop| stop.has_changed().is_err()) || !self.guard.is_protected()
+        self.stop.as_ref().is_some_and(|stop| stop.has_changed().is_err())
+            || self.guard.session().is_asked_to_leave()
+            || !self.guard.is_protected()
     }
 
     /// Completes when the work [should stop](Self::should_stop).
@@ -137,6 +139,7 @@ impl Leader {
                 None => pending().await,
             }
         };
+        let requested = either(requested, self.guard.session().asked_to_leave());
         checked_wait(|| self.should_stop(), either(requested, self.guard.unprotected())).await;
     }
 

@@ -4,18 +4,28 @@
 //! which can overflow the stack in a debug build.
 
 use std::{
+    ops::ControlFlow::{self, Break, Continue},
     pin::{Pin, pin},
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
-use tokio::sync::watch;
+use conclave_proto::conclave::v1::{EndReason, end_reason::Kind};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use crate::{
     Backoff, Client, Error, Leader, Session, SessionOptions,
     rejoin::wait_for_quota,
     store::{cancel_on, until_protected},
 };
+
+/// Limits how long a handover waits for the tasks of dropped work, because an application may keep a [`Leader`] for good.
+const MAX_TASK_WAIT: Duration = Duration::from_secs(10);
+const TASK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Client {
     /// Runs `work` whenever this process leads the election `name`, and stands by otherwise. Observers read `value`.
@@ -109,6 +119,9 @@ impl LeaderLatch {
     /// When leadership may have been lost, `work` is dropped at its next await and the candidate campaigns again. It
     /// also campaigns again if `work` returns after such a loss.
     ///
+    /// A [handover](Client::hand_over) drops `work` too. The candidate then waits for up to 10 s until the tasks that `work`
+    /// has spawned have dropped the [`Leader`], resigns, and campaigns again.
+    ///
     /// # Errors
     /// The first permanent error, as in [`Client::with_session`]. While a quota refuses the candidacy, this logs
     /// warnings and waits.
@@ -116,12 +129,17 @@ impl LeaderLatch {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let work = &work;
+        let work = &|leader: Arc<Leader>| drop_at_handover(Arc::clone(&leader), Box::pin(work(leader)));
         let term = |session: Session| async move {
-            let (leader, _stop_on_drop) = self.campaign(&session).await?;
-            serve(leader, work).await
+            let Some((leader, _stop_on_drop)) = self.campaign(&session).await? else { return Ok(Continue(())) };
+            let served = serve(leader, work).await;
+            if served.is_handed_over { Ok(Continue(())) } else { served.outcome.map(Break) }
         };
-        self.client.with_session(self.options, term).await
+        loop {
+            if let Break(done) = self.client.with_session(self.options, term).await? {
+                return Ok(done);
+            }
+        }
     }
 
     /// Like [`LeaderLatch::run`], until `stop` completes, and for work that has its own error type.
@@ -129,6 +147,9 @@ impl LeaderLatch {
     /// After `stop`, a standby leaves the election and returns `None`. A leader's work is not dropped: it learns of the
     /// request from [`Leader::stop_requested`] or [`Leader::should_stop`], and the candidate resigns once the work has
     /// returned. If the leadership is lost before that, the result is `None`.
+    ///
+    /// A [handover](Client::hand_over) asks the work to return in the same way. Unless `stop` has completed too, the
+    /// candidate then discards the work's result, and campaigns again.
     ///
     /// `stop` is polled in the same task as `work`, so it takes effect only while `work` awaits.
     ///
@@ -145,7 +166,8 @@ impl LeaderLatch {
         let mut backoff = Backoff::default();
         loop {
             match self.term_until(stop.as_mut(), &work).await {
-                Ok(outcome) => return outcome.transpose(),
+                Ok(Break(outcome)) => return outcome.transpose(),
+                Ok(Continue(())) => continue,
                 Err(error) => self.client.prepare_rejoin(error)?,
             }
             if cancel_on(stop.as_mut(), backoff.wait()).await.is_none() {
@@ -154,40 +176,52 @@ impl LeaderLatch {
         }
     }
 
-    /// Campaigns and serves one term. It never fails once `stop` has completed, so that `stop` is not polled again.
+    /// Campaigns and serves one term. Returns `Continue` after a handover.
+    ///
+    /// Once `stop` has completed, this always returns `Break`, so that `stop` is not polled again.
     async fn term_until<T, F>(
         &self,
         mut stop: Pin<&mut impl Future>,
         work: &impl Fn(Arc<Leader>) -> F,
-    ) -> Result<Option<T>, Error>
+    ) -> Result<ControlFlow<Option<T>>, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
         let opening = wait_for_quota(|| Session::begin(&self.client, self.options));
-        let Some(session) = cancel_on(stop.as_mut(), opening).await.transpose()? else { return Ok(None) };
-        let Some((leader, stop_on_drop)) = cancel_on(stop.as_mut(), self.campaign(&session)).await.transpose()? else {
+        let Some(session) = cancel_on(stop.as_mut(), opening).await.transpose()? else { return Ok(Break(None)) };
+        let Some(elected) = cancel_on(stop.as_mut(), self.campaign(&session)).await.transpose()? else {
             // The process may exit next, and its key would then delay the candidates behind it.
             session.close().await;
-            return Ok(None);
+            return Ok(Break(None));
         };
+        let Some((leader, stop_on_drop)) = elected else { return Ok(Continue(())) };
 
         let mut serving = Box::pin(serve(leader, work));
-        if let Some(outcome) = cancel_on(stop, serving.as_mut()).await {
-            return outcome.map(Some);
+        if let Some(served) = cancel_on(stop, serving.as_mut()).await {
+            return if served.is_handed_over { Ok(Continue(())) } else { served.outcome.map(Some).map(Break) };
         }
         drop(stop_on_drop);
-        Ok(serving.await.inspect_err(|error| tracing::warn!(%error, "leadership lost while stopping")).ok())
+        let outcome = serving.await.outcome;
+        Ok(Break(outcome.inspect_err(|error| tracing::warn!(%error, "leadership lost while stopping")).ok()))
     }
 
     /// Waits until elected. Dropping the returned sender asks the leader's work to stop.
-    async fn campaign(&self, session: &Session) -> Result<(Leader, watch::Sender<()>), Error> {
+    ///
+    /// If a handover sends this waiter to the end of the queue, this closes the session and returns `None`.
+    async fn campaign(&self, session: &Session) -> Result<Option<(Leader, watch::Sender<()>)>, Error> {
+        session.accept_handovers();
         let election = session.election(&self.name);
-        let mut leader = wait_for_quota(|| election.campaign(self.value.clone())).await?;
+        let elected = wait_for_quota(|| election.campaign(self.value.clone())).await;
+        if elected.is_err() && session.is_asked_to_leave() {
+            session.clone().close().await;
+            return Ok(None);
+        }
+        let mut leader = elected?;
         until_protected(&self.client, session).await?;
 
         let (stop_on_drop, stop) = watch::channel(());
         leader.stop = Some(stop);
-        Ok((leader, stop_on_drop))
+        Ok(Some((leader, stop_on_drop)))
     }
 }
 
@@ -201,17 +235,46 @@ pub(crate) fn is_leading() -> bool {
     LEADING.try_with(|()| ()).is_ok()
 }
 
+/// The end of a term.
+struct Served<T> {
+    outcome: Result<T, Error>,
+    /// Whether a handover was requested before the work ended.
+    is_handed_over: bool,
+}
+
 /// Runs `work` for one term, and then resigns.
-async fn serve<T, F>(leader: Leader, work: &impl Fn(Arc<Leader>) -> F) -> Result<T, Error>
+async fn serve<T, F>(leader: Leader, work: &impl Fn(Arc<Leader>) -> F) -> Served<T>
 where
     F: Future<Output = Result<T, Error>>,
 {
     let leader = Arc::new(leader);
-    let outcome = leader.run(async { LEADING.scope((), Box::pin(work(Arc::clone(&leader)))).await }).await;
-    // This resigns even if `work` kept a clone of the leader.
-    leader.guard().session().clone().close().await;
     // The outer error reports lost leadership. The inner result is that of `work`.
-    outcome?
+    let outcome = leader.run(async { LEADING.scope((), Box::pin(work(Arc::clone(&leader)))).await }).await;
+
+    let session = leader.guard().session().clone();
+    let is_handed_over = session.is_asked_to_leave();
+    if is_handed_over && outcome.is_ok() {
+        tracing::info!("handing the leadership over");
+        session.set_end_reason(EndReason { kind: Some(Kind::HandedOver(true)) });
+    }
+    // This resigns even if `work` kept a clone of the leader.
+    session.close().await;
+    Served { outcome: outcome.flatten(), is_handed_over }
+}
+
+/// Runs `work` until a handover is requested. Then drops it, and waits for the tasks to which it has given the leader.
+async fn drop_at_handover<T>(leader: Arc<Leader>, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    // One is this function's, and one that of `serve`.
+    const OWN_REFERENCES: usize = 2;
+
+    if let Some(outcome) = cancel_on(leader.guard().session().asked_to_leave(), work).await {
+        return outcome;
+    }
+    let give_up_at = Instant::now() + MAX_TASK_WAIT;
+    while Arc::strong_count(&leader) > OWN_REFERENCES && Instant::now() < give_up_at {
+        sleep(TASK_POLL_INTERVAL).await;
+    }
+    Err(Error::SessionLost)
 }
 
 /// Returns the result of `work` as a success, unless it failed while the client waits for a new password.

@@ -68,6 +68,7 @@ mod error;
 #[doc(hidden)]
 pub mod failover;
 mod flags;
+mod handover;
 mod hash;
 mod kv;
 mod latch;
@@ -130,6 +131,7 @@ pub use election::{Election, Leader, Observer};
 pub use endpoint::{Address, Encryption, Endpoint};
 pub use error::Error;
 pub use flags::{Flag, Flags, Ramp};
+pub use handover::{Candidate, Handover, Successor};
 pub use kv::{Keys, Listing, copied};
 pub use latch::Latch;
 pub use lead::LeaderLatch;

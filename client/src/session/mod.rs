@@ -241,6 +241,29 @@ impl Session {
         self.inner.shared.end_reason.get_or_init(|| reason);
     }
 
+    /// Tells the cluster that the caller follows [requests to leave](Self::asked_to_leave) for each lock that it acquires
+    /// from now on. For the leader loops and `conclavectl`, which have a session for each term.
+    #[doc(hidden)]
+    pub fn accept_handovers(&self) {
+        self.locks().can_hand_over = true;
+    }
+
+    /// Completes when a handover asks this session to leave the queue. A wait for the lock then fails, and the caller must
+    /// close the session. A holder keeps its lock, and must first stop its work.
+    #[doc(hidden)]
+    pub async fn asked_to_leave(&self) {
+        let mut is_asked = self.locks().is_asked_to_leave.subscribe();
+        // `self` owns the sender, so this cannot fail.
+        let _ = is_asked.wait_for(|is_asked| *is_asked).await;
+    }
+
+    /// Returns whether [`Self::asked_to_leave`] has completed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_asked_to_leave(&self) -> bool {
+        *self.locks().is_asked_to_leave.borrow()
+    }
+
     /// Returns the lease ID. Keys attached to it are deleted when the session ends.
     #[must_use]
     pub fn id(&self) -> i64 {

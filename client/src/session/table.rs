@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use conclave_proto::conclave::v1::{
-    AcquireLock, LockEvent, LockSessionResponse, ReleaseLock, StartSession, lock_event::State,
+    AcquireLock, LeaveRequest, LockEvent, LockSessionResponse, ReleaseLock, StartSession, lock_event::State,
     lock_session_request::Request,
 };
 use tokio::sync::{mpsc, watch};
@@ -37,6 +37,9 @@ pub(crate) struct LockTable {
     max_request_bytes: Option<u64>,
     /// The prefix of the session's keys, if a member has reported it.
     pub(super) key_prefix: Option<Bytes>,
+    /// See [`Session::accept_handovers`](crate::Session::accept_handovers).
+    pub(super) can_hand_over: bool,
+    pub(super) is_asked_to_leave: watch::Sender<bool>,
 }
 
 impl LockTable {
@@ -62,6 +65,7 @@ impl LockTable {
 
         self.last_id += 1;
         request.id = self.last_id;
+        request.can_hand_over = self.can_hand_over;
         self.send(Request::Acquire(request.clone()));
         let (events, receiver) = watch::channel(LockEvent::default());
         self.entries.insert(self.last_id, Entry { request: Some(request), events });
@@ -117,6 +121,23 @@ impl LockTable {
             self.key_prefix = Some(response.key_prefix);
         }
         response.events.into_iter().for_each(|event| self.record(event));
+        if let Some(request) = response.leave {
+            self.leave(request);
+        }
+    }
+
+    /// Accepts a request to leave the queue, unless it is outdated: a waiter may have been granted the lock meanwhile.
+    fn leave(&mut self, request: LeaveRequest) {
+        let Some(Entry { request: Some(acquisition), events }) = self.entries.get(&request.id) else { return };
+        if !acquisition.can_hand_over || events.borrow().state() != request.state() {
+            return;
+        }
+
+        self.is_asked_to_leave.send_replace(true);
+        // The wait ends here, so that no later grant can start the work.
+        if request.state() == State::Waiting {
+            self.record(LockEvent { id: request.id, state: State::Lost.into(), ..Default::default() });
+        }
     }
 
     /// Delivers an event to its acquisition. A final event also removes the entry, which closes its channel.
