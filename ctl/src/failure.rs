@@ -21,7 +21,7 @@ pub(crate) mod code {
     pub(crate) const INTERRUPTED: i32 = 5;
     /// `lock --no-wait` or `--wait` did not get the lock.
     pub(crate) const BUSY: i32 = 73;
-    /// The program was stopped because its lock was lost. It can be retried.
+    /// The program was stopped because its lock was lost or handed over. It can be retried.
     pub(crate) const UNPROTECTED: i32 = 75;
     /// The program cannot be started, or does not exist. Both match a shell's codes.
     pub(crate) const NOT_EXECUTABLE: i32 = 126;

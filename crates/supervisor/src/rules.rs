@@ -75,6 +75,8 @@ pub(crate) enum Input {
     Signal { signal: Signal, asks_to_stop: bool, is_from_terminal: bool },
     /// The program has failed its health check.
     CheckFailed,
+    /// The program's lock is being handed over. Only the first request counts.
+    Handover,
     /// The caller has no use for the processes of a program that has failed.
     StopIfFailed(Program),
     /// The lock above this command is about to kill it.
@@ -123,10 +125,23 @@ enum Phase {
     Killing,
 }
 
+/// The progress of a request to hand the program's lock over.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Handover {
+    None,
+    /// The program has not started yet, or is already being stopped for another reason.
+    Requested,
+    /// The program has got SIGTERM for it.
+    Signalled,
+    /// That signal has also stood in for a later SIGTERM of the user.
+    Merged,
+}
+
 /// The decisions of one run.
 pub(crate) struct Rules {
     options: Options,
     phase: Phase,
+    handover: Handover,
     has_asked_all: bool,
     /// When the program was first seen to have exited while its descendants still ran.
     background_since: Option<Duration>,
@@ -142,6 +157,7 @@ impl Rules {
         Self {
             options,
             phase: Phase::Serving,
+            handover: Handover::None,
             has_asked_all: false,
             background_since: None,
             has_warned: false,
@@ -154,10 +170,16 @@ impl Rules {
     pub(crate) fn step(&mut self, input: Input, now: Duration) -> Vec<Action> {
         match input {
             Input::Tick(program) => self.tick(program, now),
+            // A drain of the machine often follows a handover, and the program would take its signal for a second one.
+            Input::Signal { signal: Signal::TERM, .. } if self.handover == Handover::Signalled => {
+                self.handover = Handover::Merged;
+            }
             Input::Signal { signal, asks_to_stop, is_from_terminal } => {
                 self.forward(signal, asks_to_stop, is_from_terminal, now);
             }
             Input::CheckFailed => self.stop_unhealthy(now),
+            Input::Handover if self.handover == Handover::None => self.handover = Handover::Requested,
+            Input::Handover => {}
             Input::StopIfFailed(Program::Outlived(status, _)) if !status.success() => self.interrupt(),
             Input::StopIfFailed(_) => {}
             Input::LastCall => self.ask_all_to_stop(),
@@ -170,6 +192,11 @@ impl Rules {
     /// Whether the program, or what it left behind, is being stopped.
     pub(crate) fn is_stopping(&self) -> bool {
         self.phase != Phase::Serving
+    }
+
+    /// Whether the program was asked to stop because of a handover.
+    pub(crate) fn is_handed_over(&self) -> bool {
+        matches!(self.handover, Handover::Signalled | Handover::Merged)
     }
 
     /// Returns the status of a run whose program has exited with `status`.
@@ -193,8 +220,13 @@ impl Rules {
             self.wait_for_orphans(leftovers, now);
         }
 
-        if !matches!(program, Program::Absent) && self.options.time_limit.take_if(|limit| *limit <= now).is_some() {
+        let can_be_signalled = !matches!(program, Program::Absent);
+        if can_be_signalled && self.options.time_limit.take_if(|limit| *limit <= now).is_some() {
             self.stop_at_time_limit(now);
+        }
+        if can_be_signalled && self.handover == Handover::Requested && !self.has_kill_timer() {
+            self.handover = Handover::Signalled;
+            self.ask_program_to_stop(now);
         }
         self.enforce_kill_after(now);
     }

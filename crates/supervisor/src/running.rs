@@ -101,6 +101,16 @@ impl Running {
         self.apply(Input::CheckFailed);
     }
 
+    /// Makes the next steps stop the program, with all of `--kill-after`, unless it is being stopped already.
+    pub fn hand_over(&mut self) {
+        self.apply(Input::Handover);
+    }
+
+    /// Whether the program was asked to stop because of [`Self::hand_over`].
+    pub fn is_handed_over(&self) -> bool {
+        self.rules.is_handed_over()
+    }
+
     /// Asks every process to stop that has not been asked yet.
     pub fn ask_all_to_stop(&mut self) {
         self.apply(Input::LastCall);

@@ -3,7 +3,10 @@
 use std::{ffi::OsString, time::Duration};
 
 use chrono::{DateTime, Utc};
-use clap::{Args, builder::Resettable};
+use clap::{
+    Args,
+    builder::{NonEmptyStringValueParser, Resettable},
+};
 use conclave_net::url::Url;
 
 use super::{CheckTarget, Probing, Supervision, probe, time, value};
@@ -22,8 +25,8 @@ The program gets ETCD_LOCK_KEY, ETCD_LOCK_REV and the fencing token CONCLAVE_LOC
 code becomes this command's. Signals go to the program. The lock is released when it and its background processes,
 including daemons, have exited. The helpers of GnuPG and OpenSSH do not count.
 
-If the lock is lost or about to expire, or if --check fails, all are stopped and the exit code is 75. If this command is
-killed, so are they.
+If the lock is lost, about to expire or handed over, or if --check fails, all are stopped and the exit code is 75. If
+this command is killed, so are they.
 
 If the program is `conclavectl service register`, its --check is also this command's, unless this one has its own.
 That check keeps its interval and timeout. The start period and thresholds are this command's, and by default at least
@@ -88,6 +91,31 @@ Only root sees ZooKeeper's locks. Their first entry is shown, because the client
 pub(crate) struct Locks {
     /// The lock or election whose queue to show
     pub(crate) name: Option<OsString>,
+}
+
+/// `handover`
+#[derive(Clone, Debug, Args)]
+#[command(after_help = "\
+Examples:
+  conclavectl handover scheduler               to the first standby
+  conclavectl handover scheduler --to=app-2    to the standby on that host
+
+The holder stops its work, and then releases the lock. The standbys before the successor move to the end of the queue.
+All of them must be leader loops of Conclave's packages, or `lock` with a program and without --wait or --no-wait.
+Otherwise nothing changes, and the exit code is 1.")]
+pub(crate) struct Handover {
+    /// The lock or election
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) name: String,
+    /// Host of the successor, as `locks NAME` shows it [default: the first standby]
+    #[arg(long, value_name = "HOST", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) to: Option<String>,
+    /// Token of the successor, if several standbys share a host
+    #[arg(long, value_name = "TOKEN", value_parser = clap::value_parser!(i64).range(1..), conflicts_with = "to")]
+    pub(crate) to_token: Option<i64>,
+    /// Exit with code 1 if the successor does not hold the lock within this time; a holder that was asked still steps down
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = value::duration)]
+    pub(crate) wait: Duration,
 }
 
 /// `timeline`

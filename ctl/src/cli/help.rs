@@ -19,7 +19,7 @@ const MAX_EXAMPLES: usize = 3;
 
 /// The sections of the main help, each with its commands.
 const GROUPS: [(&str, &str); 8] = [
-    ("Everyday", "get put del watch follow lock locks timeline elect service cron status doctor"),
+    ("Everyday", "get put del watch follow lock locks handover timeline elect service cron status doctor"),
     ("Key", "tree history diff edit txn lease"),
     ("Coordination", "queue topic throttle flag ring shards transactions sagas"),
     ("Cluster", "member cluster endpoint move-leader alarm quota compaction defrag upgrade downgrade top check bench"),

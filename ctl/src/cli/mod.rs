@@ -60,7 +60,7 @@ pub(crate) use cluster::{
     Alarm, Cluster, Debug, Defrag, Downgrade, EndpointArgs, EndpointCommand, Member, MoveLeader, NewMember, Recover,
     Restore, Snapshot, Upgrade,
 };
-pub(crate) use concurrency::{Elect, Lock, Locks, Timeline};
+pub(crate) use concurrency::{Elect, Handover, Lock, Locks, Timeline};
 pub(crate) use context::Context;
 pub(crate) use conversion::{Conversion, EtcdDirs};
 pub(crate) use follow::Follow;
@@ -141,6 +141,8 @@ pub(crate) enum Command {
     Lock(Lock),
     /// Show the holders and waiters of locks and elections
     Locks(Locks),
+    /// Ask the holder of a lock to step down for one of its standbys
+    Handover(Handover),
     /// Show the past holders of a lock or instances of a service, and why each one ended
     Timeline(Timeline),
     /// Campaign in an election, or follow its leader

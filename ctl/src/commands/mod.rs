@@ -31,6 +31,7 @@ mod lease;
 mod auth;
 mod consul;
 mod elect;
+mod handover;
 mod lock;
 mod locks;
 mod recipes;
@@ -102,6 +103,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<(), Failure> {
         Command::Lease(command) => lease::run(globals, command).await,
         Command::Lock(args) => lock::run(globals, args).await,
         Command::Locks(args) => locks::run(globals, args).await,
+        Command::Handover(args) => handover::run(globals, args).await,
         Command::Timeline(args) => timeline::run(globals, args).await,
         Command::Elect(args) => elect::run(globals, args).await,
         Command::Quota(command) => quota::run(globals, command).await,

@@ -17,6 +17,10 @@ pub(crate) fn killed(text: &str) -> EndReason {
     EndReason { kind: Some(Kind::ProgramKilled(text.to_owned())) }
 }
 
+pub(crate) fn handed_over() -> EndReason {
+    EndReason { kind: Some(Kind::HandedOver(true)) }
+}
+
 pub(crate) fn failed_check(reason: String) -> EndReason {
     EndReason { kind: Some(Kind::FailedCheck(reason)) }
 }

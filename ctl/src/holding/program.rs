@@ -38,7 +38,7 @@ use super::{
 use crate::{
     cli::Supervision,
     failure::{Failure, code},
-    print::{quote, warn},
+    print::{notice, quote, warn},
 };
 
 const UNPROTECTED: &str = "the lock could not be kept";
@@ -81,7 +81,7 @@ pub(crate) fn is_conclavectl(argv: &[OsString]) -> bool {
 ///
 /// # Errors
 /// With [`code::UNPROTECTED`] if the program was stopped or not started because `holding` was lost or about to be,
-/// or because its check failed.
+/// because it was handed over, or because its check failed.
 pub(crate) async fn supervise(
     holder: &mut Holder,
     resource: &[u8],
@@ -100,7 +100,12 @@ pub(crate) async fn supervise(
         biased;
         signal = holder.stop.next_request() => return Ok(ExitStatus::from_raw(signal.as_raw())),
         () = holder.current.at_risk(holding, Escalation::Term) => return Err(unprotected(&argv[options.named_word..], "not started")),
-        () = marker.acquire() => {}
+        () = marker.acquire(|| holder.current.session.is_asked_to_leave()) => {}
+    }
+    if holder.session().is_asked_to_leave() {
+        holder.current.explain_end(holding, end_reason::handed_over());
+        marker.release().await;
+        return Err(handed_over(&argv[options.named_word..], "not started"));
     }
 
     let ended = tokio::select! {
@@ -172,8 +177,7 @@ async fn run(
     let argv = &argv[options.named_word..];
     let mut at_risk = pin!(session.at_risk(holding, Escalation::Term));
     let mut check_failed = pin!(check_failed);
-    let mut is_unhealthy = false;
-    let mut is_asked_to_stop = false;
+    let mut requests = StopRequests::default();
     let ended = loop {
         let kill_at = deadline();
         running.tree.postpone_deadline(kill_at);
@@ -183,7 +187,7 @@ async fn run(
             biased;
             event = running.step(&mut holder.stop) => match event {
                 Some(Event::StopSignal(signal)) => {
-                    is_asked_to_stop = true;
+                    requests.by_signal = true;
                     running.forward(signal);
                 }
                 Some(Event::Ended(ended)) => break ended,
@@ -194,25 +198,57 @@ async fn run(
             reason = &mut check_failed, if is_checked => {
                 warn(format_args!("the health check failed: {reason}; stopping the program"));
                 session.explain_end(holding, end_reason::failed_check(reason));
-                is_unhealthy = true;
+                requests.by_check = true;
                 running.stop_unhealthy();
+            }
+            () = session.session.asked_to_leave(), if !requests.by_handover => {
+                notice("Handing the lock over once the program has stopped");
+                requests.by_handover = true;
+                running.hand_over();
             }
             // Wake up in time to postpone the watchdog's deadline again, however short the TTL or a job's claim is.
             () = sleep(kill_at.saturating_duration_since(Instant::now()) / 2) => {}
         }
     };
+    conclude(&running, ended, requests, session, holding, argv)
+}
 
+/// The requests to stop the program that have arrived during its run.
+#[derive(Clone, Copy, Default)]
+struct StopRequests {
+    by_signal: bool,
+    by_check: bool,
+    by_handover: bool,
+}
+
+/// Returns the result of a run that has `ended`, and tells the timeline its cause.
+fn conclude(
+    running: &Running,
+    ended: io::Result<ExitStatus>,
+    requests: StopRequests,
+    session: &OpenSession,
+    holding: &Holding<'_>,
+    argv: &[OsString],
+) -> Result<ExitStatus, Failure> {
     // The watchdog killed the tree because its deadline was not postponed in time, as when this process is paused.
     if running.tree.has_timed_out() {
         session.explain_end(holding, end_reason::killed(UNPROTECTED));
         return Err(unprotected(argv, "killed"));
     }
-    if is_unhealthy {
+    if requests.by_check {
         let name = quote(argv[0].as_encoded_bytes());
         return Err(Failure::new(code::UNPROTECTED, format!("{name} was stopped, because its health check failed")));
     }
     let status = ended.map_err(|error| cannot_run(argv, &error))?;
-    if !is_asked_to_stop && let Some(reason) = end_reason::of_exit(status) {
+    if running.is_handed_over() {
+        session.explain_end(holding, end_reason::handed_over());
+        // A service manager that has also asked for a stop expects the program's own status.
+        if !requests.by_signal {
+            return Err(handed_over(argv, "stopped"));
+        }
+    } else if !requests.by_signal
+        && let Some(reason) = end_reason::of_exit(status)
+    {
         session.explain_end(holding, reason);
     }
     Ok(status)
@@ -257,6 +293,12 @@ fn unprotected(argv: &[OsString], outcome: &str) -> Failure {
         "Its key was deleted, its lease was revoked, or the cluster was unreachable for too long. Check `conclavectl status`; \
          a larger --ttl tolerates longer outages.",
     )
+}
+
+fn handed_over(argv: &[OsString], outcome: &str) -> Failure {
+    let name = quote(argv[0].as_encoded_bytes());
+    Failure::new(code::UNPROTECTED, format!("{name} was {outcome}, because the lock was handed over"))
+        .hint("Run this command again to stand by.")
 }
 
 /// Fails with the code that a shell reports for `status`, unless that is 0.

@@ -59,9 +59,11 @@ impl RunMarker {
     }
 
     /// Waits for the previous program to end, for at most [`MAX_MARKER_WAIT`].
-    pub(super) async fn acquire(&mut self) {
+    ///
+    /// `is_cancelled` ends the wait between two attempts. An interrupted one could leave a marker that nobody releases.
+    pub(super) async fn acquire(&mut self, is_cancelled: impl Fn() -> bool) {
         let wait = async {
-            loop {
+            while !is_cancelled() {
                 if self.config.is_token_expiring() {
                     return warn("cannot check that the previous program has ended: the token has expired");
                 }

@@ -41,12 +41,14 @@ pub(crate) struct Holder {
     pub(crate) config: Config,
     /// A lock that ends with the session. Dropping it earlier would release it without the session's reason.
     pub(crate) kept: Option<Guard>,
+    /// Whether an administrator may ask this command to give up its lock, or its place in the queue.
+    pub(crate) can_hand_over: bool,
 }
 
 /// One session, from its start until it is lost or closed.
 pub(crate) struct OpenSession {
     pub(crate) client: conclave_client::Client,
-    session: conclave_client::Session,
+    pub(super) session: conclave_client::Session,
     pub(crate) ttl: Duration,
     config: Config,
 }
@@ -248,7 +250,8 @@ impl Holder {
         let current =
             Box::pin(OpenSession::begin_first(&invocation.config, ttl.min(MAX_TTL), &mut stop, deadline)).await?;
         library_log::show()?;
-        Ok(Self { current, stop, readiness: Readiness::default(), config: invocation.config.clone(), kept: None })
+        let config = invocation.config.clone();
+        Ok(Self { current, stop, readiness: Readiness::default(), config, kept: None, can_hand_over: false })
     }
 
     pub(crate) fn session(&self) -> &conclave_client::Session {
@@ -296,8 +299,8 @@ impl Holder {
         }
     }
 
-    /// Waits for the lock `name`, and returns it with a read of its key. If the session is lost meanwhile, this opens a
-    /// new one and joins the end of the queue again. A signal ends the wait with an error.
+    /// Waits for the lock `name`, and returns it with a read of its key. If the session is lost meanwhile, or a handover
+    /// asks for it, this opens a new one and joins the end of the queue again. A signal ends the wait with an error.
     ///
     /// During a long wait, `describe_holder` gets the holder's fencing token, and returns a line to print.
     pub(crate) async fn acquire(
@@ -306,7 +309,10 @@ impl Holder {
         value: Bytes,
         describe_holder: impl AsyncFn(i64) -> Option<String>,
     ) -> Result<(Guard, pb::RangeResponse), Failure> {
-        let attempt = async |Self { current, stop, readiness, .. }: &mut Self| {
+        let wait = async |Self { current, stop, readiness, can_hand_over, .. }: &mut Self| {
+            if *can_hand_over {
+                current.session.accept_handovers();
+            }
             let granted = async {
                 let guard = match current.session.lock_with_etcd_key(name.clone(), value.clone()).await {
                     Err(Error::SessionLost) => return Err(session_lost()),
@@ -323,8 +329,28 @@ impl Holder {
                 never = readiness.pass_once_queued(&current.client, &current.session, name) => match never {},
             }
         };
+        let attempt = async |holder: &mut Self| loop {
+            match wait(holder).await {
+                Err(_) if holder.session().is_asked_to_leave() => Box::pin(holder.leave_queue()).await?,
+                outcome => return outcome,
+            }
+        };
         // Either `None` means that a signal arrived: during an attempt, or between two.
         self.rejoining(attempt).await?.flatten().ok_or_else(|| Failure::new(code::ERROR, "context canceled"))
+    }
+
+    /// Replaces the session of a waiter that a handover has asked to leave. The command stays ready meanwhile.
+    async fn leave_queue(&mut self) -> Result<(), Failure> {
+        notice("Moving to the end of the queue, because the lock is handed to another standby");
+        let opened = OpenSession::begin(&self.config, self.current.client.clone(), self.current.ttl).await;
+        if let Ok(opened) = &opened {
+            self.readiness.pass_with(&opened.session);
+        }
+
+        let _ = timeout(CLOSE_TIMEOUT, self.session().clone().close()).await;
+        self.current =
+            opened.map_err(|failure| if failure.is_quota_error() { failure.retryable(true) } else { failure })?;
+        Ok(())
     }
 
     /// Holds a key until a signal arrives.

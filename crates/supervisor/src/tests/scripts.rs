@@ -3,11 +3,12 @@
 //! | Command | Meaning |
 //! |---|---|
 //! | `start [OPTION...]` | Begins a run, with `kill_after=10` unless given. `children` gives the program some |
+//! | `started` | The program begins to run, after the option `starting` |
 //! | `wait SECONDS` | Lets time pass |
 //! | `signal NAME`, `key NAME` | A process or the terminal sends a signal |
 //! | `exit STATUS [leaving=KIND]` | The program exits with a code, or dies of a signal |
 //! | `empty` | The last of the remaining processes exits |
-//! | `check_failed`, `stop_if_failed`, `last_call` | The inputs of those names |
+//! | `check_failed`, `handover`, `stop_if_failed`, `last_call` | The inputs of those names |
 
 use std::{error::Error, os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
 
@@ -75,16 +76,18 @@ impl Run {
             ..Options::default()
         };
         let mut has_children = false;
+        let mut program = Program::Running;
         while let Some(switch) = args.next_pos() {
             match switch {
                 "children" => has_children = true,
                 "leave_daemons" => options.leave_daemons = true,
                 "nested" => options.is_nested = true,
+                "starting" => program = Program::Absent,
                 "wait_for_daemons" => options.wait_for_daemons = true,
                 _ => return Err(format!("no such option: {switch}").into()),
             }
         }
-        Ok(Self::new(options, has_children))
+        Ok(Self { program, ..Self::new(options, has_children) })
     }
 
     fn exit(&mut self, args: &mut ArgumentConsumer<'_>) -> Result<()> {
@@ -178,6 +181,8 @@ impl goldenscript::Runner for Run {
                 let Program::Outlived(status, _) = self.program else { return Err("the program runs".into()) };
                 self.end(self.rules.outcome(status));
             }
+            "started" => self.program = Program::Running,
+            "handover" => self.apply(Input::Handover),
             "check_failed" => self.apply(Input::CheckFailed),
             "stop_if_failed" => self.apply(Input::StopIfFailed(self.program)),
             "last_call" => self.apply(Input::LastCall),
@@ -236,4 +241,9 @@ fn a_run_fails_at_its_time_limit() {
 #[test]
 fn an_unhealthy_program_is_killed_within_ten_seconds() {
     run("failed_check");
+}
+
+#[test]
+fn a_handover_sends_one_term() {
+    run("handover");
 }

@@ -74,7 +74,9 @@ pub(super) async fn run(globals: &Globals, mut args: Lock) -> Result<(), Failure
 
     let deadline = wait_limit(&args).map_or(Deadline::NEVER, Deadline::after);
     let open_session = async || Holder::with_stop(&invocation, args.ttl, stop.subscribe()?, deadline).await;
-    let mut holder = Holder { readiness, ..outlast_outage(&args, &stop, deadline, open_session).await? };
+    // A script that limits its wait runs a job, and is no standby.
+    let can_hand_over = !words.is_empty() && wait_limit(&args).is_none();
+    let mut holder = Holder { readiness, can_hand_over, ..outlast_outage(&args, &stop, deadline, open_session).await? };
     let done = async {
         if reports_readiness {
             outlast_outage(&args, &stop, deadline, async || Box::pin(preflight::check(words)).await).await?;

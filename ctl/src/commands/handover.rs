@@ -1,0 +1,50 @@
+//! `handover`: asks the holder of a lock to step down, and waits until its successor holds the lock.
+
+use conclave_client::{Candidate, Code, Error, Successor};
+use serde_json::json;
+
+use crate::{
+    cli::{Globals, Handover},
+    failure::{Failure, code},
+    invocation::Invocation,
+    print::{Format, display, emit, escaped_json, quote},
+};
+
+pub(super) async fn run(globals: &Globals, args: Handover) -> Result<(), Failure> {
+    let invocation = Invocation::new(globals)?;
+    let format = invocation.printer.format;
+    if !matches!(format, Format::Simple | Format::Json) {
+        return Err(format.not_supported());
+    }
+
+    let Handover { name, to, to_token, wait } = args;
+    let successor = to.map(Successor::Host).or(to_token.map(Successor::Token)).unwrap_or(Successor::FirstWaiter);
+    let client = invocation.config.connect().await?;
+    let done = client.hand_over(&name, successor, wait).await.map_err(explain)?;
+
+    let line = if format == Format::Json {
+        let describe = |client: &Candidate| json!({ "host": client.host, "pid": client.pid, "token": client.token });
+        let previous = done.previous.as_ref().map(describe);
+        escaped_json(&json!({ "name": name, "holder": describe(&done.holder), "previous": previous }).to_string())
+    } else {
+        let holder = match done.holder.host.as_str() {
+            "" => format!("the client with the token {}", done.holder.token),
+            host => display(host.as_bytes(), /* hex */ false),
+        };
+        let since = if done.previous.is_some() { "now" } else { "already" };
+        format!("{holder} {since} holds {}", quote(name.as_bytes()))
+    };
+    emit((line + "\n").as_bytes())
+}
+
+fn explain(error: Error) -> Failure {
+    match error {
+        // These are the handover's own sentences, which need no gRPC code before them.
+        Error::Refused { code: Code::FailedPrecondition | Code::Unavailable, text } => Failure::new(code::ERROR, text),
+        Error::Refused { code: Code::Unimplemented, .. } => {
+            Failure::new(code::ERROR, "the server does not support handovers")
+                .hint("They need members and proxies of Conclave 0.8.0 or later.")
+        }
+        other => other.into(),
+    }
+}
