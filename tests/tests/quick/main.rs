@@ -5,6 +5,7 @@
 
 mod failover;
 mod guides;
+mod handover;
 mod interruptions;
 mod make_cluster;
 mod pre_auth;

@@ -4,6 +4,7 @@ mod crash_loops;
 mod data;
 mod finalize;
 mod full_stop;
+mod handovers;
 mod interfaces;
 mod messages;
 mod pacing;
