@@ -38,8 +38,16 @@ func main() {
 	}
 }
 
+// logTime prints an event of an instance, with the seconds since the epoch.
+func logTime(event, address string) {
+	fmt.Printf("%s %s %.6f\n", event, address, float64(time.Now().UnixMicro())/1e6)
+}
+
 // serve responds with the instance's address. It hangs after SIGUSR1, and finishes its requests after SIGTERM.
 func serve(address, warmUp string) error {
+	logTime("start", address)
+	defer logTime("exit", address)
+
 	delay, err := time.ParseDuration(warmUp)
 	if err != nil {
 		return err

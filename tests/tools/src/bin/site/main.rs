@@ -146,8 +146,8 @@ async fn main() -> Result<ExitCode> {
         ensure!(args.system == System::Conclave, "planned work follows Conclave's manual, so it takes no --system");
         selection.install()?;
     }
-    if let Some(Part::Traffic(_)) = &args.part {
-        traffic::install(args.system)?;
+    if let Some(Part::Traffic(selection)) = &args.part {
+        traffic::install(selection, args.system)?;
     }
     args.system.install()?;
     let status = Namespaces::make(machines::APPLICATIONS.end)?.run_inside().await?;

@@ -81,7 +81,7 @@ pub(crate) enum Scenario {
     Curator,
     /// A namespace's `admin` installs the operator and a cluster.
     Confined,
-    /// The guide's commands put a leader behind a Service. It is replaced, killed and cut off, and Pods are exported.
+    /// The guide's commands put a leader behind a Service. It hands over, is replaced, killed and cut off, and Pods are exported.
     Services,
     /// The same Service with each `Local` policy, DNS from outside, and an active sync that loses the API server.
     Routing,

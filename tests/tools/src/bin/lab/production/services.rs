@@ -24,6 +24,8 @@ use crate::{
 
 /// Every Pod of the sync has a key under this.
 const SYNC_QUEUE: &str = "conclave-sync/web-conclave-sync/leaders";
+const LIST_ENDPOINTS: &str = "get endpointslices --selector=kubernetes.io/service-name=web \
+                              --output=jsonpath={.items[*].endpoints[*].addresses[0]}";
 
 // Each bounds an outage, beyond the program's own start.
 const HANDOVER: Duration = Duration::from_secs(2);
@@ -62,6 +64,8 @@ pub(super) async fn disrupt(shop: &Release, web: &Release) -> Result<()> {
 
     // Each result is reported, even if an earlier one misses its bound.
     let results = [
+        // The rollout then replaces the restarted container, which `kill_leader` would take for its own.
+        measure("a handover", service, start + HANDOVER, hand_over(shop, web)).await,
         measure("a rollout", service, start + HANDOVER, roll_out(web, "web")).await,
         roll_out_exported_pods(shop, web).await,
         measure("a killed Pod", service, start + CRASH, kill_leader(web)).await,
@@ -124,6 +128,19 @@ pub(super) async fn await_success(destination: Destination) -> Result<()> {
     Ok(())
 }
 
+/// Hands the lock to the standby's Pod, and waits until the Service has followed and the old leader stands by.
+async fn hand_over(shop: &Release, web: &Release) -> Result<()> {
+    await_candidates(shop, WEB_LOCK, 2).await?;
+    let others = format!("--selector=app=web --field-selector=metadata.name!={}", leader(web, "metadata.name").await?);
+    let standby = web.kubectl(&format!("get pods {others} --output=jsonpath={{.items[0].metadata.name}}"))?;
+    let address = web.kubectl(&format!("get pod {standby} --output=jsonpath={{.status.podIP}}"))?;
+
+    let printed = shop.kubectl(&format!("{CONCLAVECTL} handover {WEB_LOCK} --to={standby}"))?;
+    ensure!(printed.contains(&format!("{standby} now holds")), "{printed}");
+    web.await_output(LIST_ENDPOINTS, |addresses| addresses == address).await?;
+    await_candidates(shop, WEB_LOCK, 2).await
+}
+
 /// Replaces both Pods of a Deployment, and waits until the old ones are gone.
 async fn roll_out(web: &Release, deployment: &str) -> Result<()> {
     web.kubectl(&format!("rollout restart deployment/{deployment}"))?;
@@ -134,9 +151,7 @@ async fn roll_out(web: &Release, deployment: &str) -> Result<()> {
 
 /// Returns a field of the one endpoint of the Service.
 pub(super) async fn leader(web: &Release, field: &str) -> Result<String> {
-    let slices = "get endpointslices --selector=kubernetes.io/service-name=web";
-    let list = format!("{slices} --output=jsonpath={{.items[*].endpoints[*].addresses[0]}}");
-    let address = web.await_output(&list, |addresses| addresses.split_whitespace().count() == 1).await?;
+    let address = web.await_output(LIST_ENDPOINTS, |addresses| addresses.split_whitespace().count() == 1).await?;
     web.kubectl(&format!("get pods --field-selector=status.podIP={address} --output=jsonpath={{.items[0].{field}}}"))
 }
 

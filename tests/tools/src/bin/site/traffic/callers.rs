@@ -90,6 +90,12 @@ impl Caller {
         Ok(count)
     }
 
+    /// Returns when the failed requests were sent that have not been counted.
+    pub(super) fn failure_times(&self) -> Result<Vec<SystemTime>> {
+        let failed = self.new_requests()?.into_iter().filter(|request| request.outcome.starts_with("failed"));
+        Ok(failed.map(|request| request.sent_at).collect())
+    }
+
     /// Waits until each of these instances has served a request, and they have served all of the last second.
     pub(super) async fn wait_until_it_reaches(&self, instances: &BTreeSet<String>) -> Result<()> {
         let check = || -> Result<()> {

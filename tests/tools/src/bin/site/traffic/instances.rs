@@ -69,7 +69,7 @@ impl<'a> Instances<'a> {
 
     /// Starts an instance that is ready after `warm_up`, and waits until the member `witness` lists it as passing.
     pub(super) async fn add(&mut self, warm_up: Duration, witness: usize) -> Result<()> {
-        let address = self.new_address()?;
+        let address = add_address(self.site, self.unused_hosts.next().context("too many instances")?)?;
         let check = format!("http://{address}/health");
         let mut command = if self.site.args.system == System::Consul {
             let check = json!({
@@ -139,15 +139,16 @@ impl<'a> Instances<'a> {
     fn command(&self, program: impl AsRef<OsStr>) -> Result<Command> {
         self.site.machines.command(INSTANCE_MACHINE, program, &self.site.dir.join("instances.log"))
     }
+}
 
-    /// Adds an address to the instances' machine.
-    fn new_address(&mut self) -> Result<SocketAddr> {
-        let (network, _) = ADDRESSES[INSTANCE_MACHINE].rsplit_once('.').context("an IPv4 address")?;
-        let host = format!("{network}.{}", self.unused_hosts.next().context("too many instances")?);
-        let added = self.command("ip")?.args(["address", "add", &format!("{host}/24"), "dev", "eth0"]).status()?;
-        ensure!(added.success(), "cannot add the address {host}");
-        Ok(SocketAddr::new(host.parse()?, PORT))
-    }
+/// Adds an address with this last byte to the instances' machine.
+pub(super) fn add_address(site: Site<'_>, last_byte: u8) -> Result<SocketAddr> {
+    let (network, _) = ADDRESSES[INSTANCE_MACHINE].rsplit_once('.').context("an IPv4 address")?;
+    let host = format!("{network}.{last_byte}");
+    let mut ip = site.machines.command(INSTANCE_MACHINE, "ip", &site.dir.join("instances.log"))?;
+    let added = ip.args(["address", "add", &format!("{host}/24"), "dev", "eth0"]).status()?;
+    ensure!(added.success(), "cannot add the address {host}");
+    Ok(SocketAddr::new(host.parse()?, PORT))
 }
 
 fn call_consul_agent(action: &str, body: &str) -> Result<()> {

@@ -2,10 +2,11 @@
 //!
 //! One application machine runs the `instances`. The other runs the proxies and resolvers of all `routes`, configured
 //! from the manual's text, and their `callers`. One site goes through all `events`. It has neither TLS nor
-//! authentication, like the manual's examples.
+//! authentication, like the manual's examples. With `--handovers`, the service is a leader with two standbys instead.
 
 mod callers;
 mod events;
+mod handovers;
 mod instances;
 mod routes;
 
@@ -47,18 +48,28 @@ pub(crate) struct Selection {
     /// The events, in the order in which they happen.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Event::value_variants().to_vec())]
     events: Vec<Event>,
+    /// Instead of the events, hand a leader's lock over this often behind HAProxy, and compare that with planned stops.
+    #[arg(long, conflicts_with = "events", value_parser = clap::value_parser!(u16).range(4..))]
+    handovers: Option<u16>,
 }
 
 /// Shows the arguments that select this round.
 impl fmt::Display for Selection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(count) = self.handovers {
+            return write!(f, "traffic --handovers={count}");
+        }
         let events: Vec<_> = self.events.iter().copied().map(name).collect();
         write!(f, "traffic --events={}", events.join(","))
     }
 }
 
 /// Installs the routes' programs, which cannot be done without a network.
-pub(crate) fn install(system: System) -> Result<()> {
+pub(crate) fn install(selection: &Selection, system: System) -> Result<()> {
+    if selection.handovers.is_some() {
+        ensure!(system == System::Conclave, "only conclave has handovers");
+        return Ok(());
+    }
     ensure!(matches!(system, System::Conclave | System::Consul), "traffic runs only on conclave and consul");
     Route::of(system).try_for_each(|route| route.program().map(drop))
 }
@@ -76,6 +87,10 @@ impl Selection {
         let site = Site { args, machines, dir };
         let (mut servers, _agents) = site.deploy_servers()?;
         servers.leader().await?;
+        if let Some(count) = self.handovers {
+            return handovers::measure(site, count.into()).await;
+        }
+
         let mut instances = Instances::deploy(site).await?;
         let routes: Vec<_> = Route::of(args.system).collect();
         let mut callers = routes.iter().map(|route| route.start(site)).collect::<Result<Vec<_>>>()?;
