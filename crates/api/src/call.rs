@@ -53,8 +53,8 @@ use crate::{
         pre_auth::AUTH_IS_OFF,
     },
     services::{
-        admin, alarm, auth, cluster, downgrade, election, fenced_lock, health, keep_alive, kv, lease, lineage, lock,
-        maintenance, quotas,
+        admin, alarm, auth, cluster, downgrade, election, fenced_lock, handover, health, keep_alive, kv, lease,
+        lineage, lock, maintenance, quotas,
         range::{self, Reply},
         range_stream, registry, snapshot, upgrade, watch, znode_edit, znodes,
     },
@@ -475,6 +475,7 @@ impl Api {
             Method::AdminZnodes => znodes::browse(self, message).await,
             Method::AdminImportZnodes => znodes::import(self, message, metadata).await,
             Method::AdminLog => snapshot::log(self, message).await,
+            Method::AdminHandOver => Box::pin(handover::hand_over(self, message, metadata)).await,
             Method::PutNumbered => kv::put_numbered(self, message, metadata).await,
             Method::LockAcquire => fenced_lock::acquire(self, message, metadata).await,
             Method::LockRelease => fenced_lock::release(self, message, metadata).await,

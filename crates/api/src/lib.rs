@@ -77,7 +77,7 @@ pub use call::{Call, ReceivedAt, check_headers, is_grpc, is_watch, within};
 pub use conclave_diagnosis::ProbeError;
 pub use inspect::{
     Inspector,
-    lock_clients::{LockDirectory, LockKeyId},
+    lock_clients::{LockDirectory, LockKeyId, LockQuery},
     members::{MemberProbe, Probed},
 };
 pub use pipeline::codec::{decode, decode_streamed, no_decompressor};

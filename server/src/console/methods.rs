@@ -32,6 +32,7 @@ pub const WRITES: &[(&str, Method)] = &[
     ("Txn", Method::Txn),
     ("LeaseGrant", Method::LeaseGrant),
     ("LeaseRevoke", Method::LeaseRevoke),
+    ("HandOver", Method::AdminHandOver),
     ("SetMaintenance", Method::RegistrySetMaintenance),
     ("Deregister", Method::RegistryDeregister),
     ("EditZnode", Method::AdminEditZnode),

@@ -97,7 +97,7 @@ impl Console {
         } else if let Some(name) = path.strip_prefix("/ui/api/") {
             self.call(name, parts, body).await
         } else if !matches!(parts.method, Method::GET | Method::HEAD) {
-            not_allowed().map(Body::full)
+            not_allowed(&Method::GET).map(Body::full)
         } else if let Some(name) = path.strip_prefix("/ui/") {
             files::serve(name, &parts.headers).map(Body::full)
         } else {

@@ -5,11 +5,13 @@
 //!
 //! - `/members/status`: the member's status, version, clock and main metrics.
 //! - `/members/lockclients`: the member's clients that hold or wait for given locks.
+//!
+//! A handover reaches those clients through a third page, which [`leave`] serves.
 
 use std::{pin::Pin, sync::Arc};
 
 use bytes::Bytes;
-use conclave_api::{LockKeyId, MemberProbe, ProbeError, Probed};
+use conclave_api::{LockKeyId, LockQuery, MemberProbe, ProbeError, Probed};
 use conclave_node::handle::Handle;
 use conclave_state::members::Member;
 use conclave_storage::types::{ClusterId, LeaseId, MemberId, Revision};
@@ -18,7 +20,7 @@ use conclave_wire::conclave::admin::v1::{LockClient, LockClients, MemberSample, 
 use http::{Response, StatusCode};
 use prost::Message;
 
-use super::{Shared, metrics, not_found, plain, reply, timeline};
+use super::{Shared, leave, metrics, not_found, plain, reply, timeline};
 
 pub(super) const PATH: &str = "/members/status";
 pub(super) const LOCK_CLIENTS_PATH: &str = "/members/lockclients";
@@ -32,11 +34,15 @@ pub(super) fn serve(handle: &Handle, shared: &Shared, query: &str) -> Response<B
     respond(handle, shared, query, || local_sample(handle, shared))
 }
 
-/// Describes this member's clients that use the given lock keys. The query names each key as `LEASE.TOKEN`: its lease
-/// ID and its fencing token, which is a revision.
+/// Describes this member's clients that use the given lock keys.
 ///
 /// The caller must know each key's lease ID, and learning that takes permission to read the key.
 pub(super) fn serve_lock_clients(handle: &Handle, shared: &Shared, query: &str) -> Response<Bytes> {
+    answer(handle, shared, LockQuery::Find, query)
+}
+
+/// The URL's `query` names each key as `LEASE.TOKEN`: its lease ID and its fencing token, which is a revision.
+pub(super) fn answer(handle: &Handle, shared: &Shared, lock_query: LockQuery, query: &str) -> Response<Bytes> {
     let (query, keys) = query.split_once("&keys=").unwrap_or((query, ""));
     let parse_key = |key: &str| {
         let (lease, token) = key.split_once('.')?;
@@ -45,7 +51,7 @@ pub(super) fn serve_lock_clients(handle: &Handle, shared: &Shared, query: &str) 
     let Some(keys) = keys.split_terminator(',').map(parse_key).collect::<Option<Vec<_>>>() else {
         return plain(StatusCode::BAD_REQUEST, "keys must be a list of LEASE.REVISION\n");
     };
-    respond(handle, shared, query, || LockClients { clients: shared.lock_clients.find(&keys) })
+    respond(handle, shared, query, || LockClients { clients: shared.lock_clients.answer(lock_query, &keys) })
 }
 
 /// Responds with `body` if status sharing is enabled and `query` names this member.
@@ -85,7 +91,8 @@ impl MemberProbe for StatusProbe {
             if member.id == local.member {
                 return Ok(Some(local_sample(handle, &self.shared)));
             }
-            self.get(member, &format!("{PATH}?{}", query_for(local.cluster, member.id))).await.map_err(ProbeError::new)
+            let path = format!("{PATH}?{}", query_for(local.cluster, member.id));
+            self.request(http::Method::GET, member, &path).await.map_err(ProbeError::new)
         })
     }
 
@@ -93,13 +100,17 @@ impl MemberProbe for StatusProbe {
         &'a self,
         handle: &'a Handle,
         member: &'a Member,
+        lock_query: LockQuery,
         keys: &'a [LockKeyId],
     ) -> Pin<Box<dyn Future<Output = Vec<LockClient>> + 'a>> {
         Box::pin(async move {
             let keys: Vec<_> = keys.iter().map(|(lease, token)| format!("{}.{}", lease.0, token.0)).collect();
-            let query = query_for(handle.status().cluster, member.id);
-            let path = format!("{LOCK_CLIENTS_PATH}?{query}&keys={}", keys.join(","));
-            match self.get::<LockClients>(member, &path).await {
+            let query = format!("{}&keys={}", query_for(handle.status().cluster, member.id), keys.join(","));
+            let (method, path) = match lock_query {
+                LockQuery::Find => (http::Method::GET, format!("{LOCK_CLIENTS_PATH}?{query}")),
+                LockQuery::AskToLeave(state) => (http::Method::POST, leave::path_for(&query, state)),
+            };
+            match self.request::<LockClients>(method, member, &path).await {
                 Ok(Some(response)) => response.clients,
                 Ok(None) | Err(_) => Vec::new(),
             }
@@ -113,16 +124,22 @@ impl MemberProbe for StatusProbe {
         request: &'a TimelineRequest,
     ) -> Pin<Box<dyn Future<Output = Option<Story>> + 'a>> {
         let path = timeline::path_for(handle.status().cluster, member.id, request);
-        Box::pin(async move { self.get(member, &path).await.ok()? })
+        Box::pin(async move { self.request(http::Method::GET, member, &path).await.ok()? })
     }
 }
 
 impl StatusProbe {
     /// Returns `None` if the member does not serve the page.
-    async fn get<M: Message + Default>(&self, member: &Member, path: &str) -> Result<Option<M>, String> {
+    async fn request<M: Message + Default>(
+        &self,
+        method: http::Method,
+        member: &Member,
+        path: &str,
+    ) -> Result<Option<M>, String> {
         let mut last_error = "the member has no address".to_owned();
         for url in &member.peer_urls {
-            match self.shared.peer_pages.http_get(member.id, url, path).await.and_then(|response| parse(&response)) {
+            let response = self.shared.peer_pages.request(&method, member.id, url, path).await;
+            match response.and_then(|response| parse(&response)) {
                 Ok(body) => return Ok(body),
                 Err(error) => last_error = format!("peer URL {url}: {error}"),
             }

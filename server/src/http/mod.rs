@@ -7,6 +7,7 @@
 //!
 //! - `/members/hashkv`, for comparing the members' data;
 //! - `/members/status` and `/members/lockclients`, for the web console and the list of locks;
+//! - `/members/leave`, which asks lock clients to leave their queue for a handover;
 //! - `/members/timeline`, which fills the gaps in another member's timeline;
 //! - `/members/probe`, where the leader asks for a *second opinion*: a service's health check, run from this member;
 //! - `/members/conversion`, for members that still have etcd's data.
@@ -14,7 +15,7 @@
 //! # Invariants
 //!
 //! - No probe waits longer than [`READ_TIMEOUT`] for the cluster. A read of the local store has no timeout.
-//! - Only GET is served; other methods are rejected with `Allow` (`tests::only_get_is_allowed`).
+//! - Only GET is served, or POST for `/members/leave`; other methods are rejected with `Allow` (`tests::only_get_is_allowed`).
 //!
 //! `gateway` serves the JSON API under `/v3/`. Go's `/debug/pprof/` is partly implemented by [`profile`].
 
@@ -22,6 +23,7 @@ mod access;
 mod call_metrics;
 mod health;
 mod http_sd;
+mod leave;
 mod member_status;
 mod metrics;
 mod pages;
@@ -190,8 +192,8 @@ impl Http {
         let path = parts.uri.path();
         let query = parts.uri.query().unwrap_or("");
         let Some(page) = pages::find(endpoint_set, path, self.shared.profiles) else { return not_found() };
-        if parts.method != Method::GET {
-            return not_allowed();
+        if parts.method != page.method() {
+            return not_allowed(&page.method());
         }
         if page.is_for_members() && !Box::pin(self.shared.peer_pages.allows_request(&parts.headers)).await {
             return plain(StatusCode::FORBIDDEN, "authentication is on, so only members may use this page\n");
@@ -204,6 +206,7 @@ impl Http {
             pages::Kind::HashKv => self.hash_kv(query).await,
             pages::Kind::MemberStatus => member_status::serve(&self.handle, &self.shared, query),
             pages::Kind::LockClients => member_status::serve_lock_clients(&self.handle, &self.shared, query),
+            pages::Kind::Leave => Box::pin(leave::serve(&self.handle, &self.shared, &parts.headers, query)).await,
             pages::Kind::Timeline => Box::pin(timeline::serve(&self.handle, &self.shared, &parts.headers, query)).await,
             pages::Kind::SecondOpinion => {
                 Box::pin(second_opinion::serve(&self.handle, &self.shared.registry, query)).await
@@ -316,9 +319,9 @@ pub(crate) fn not_found() -> Response<Bytes> {
     plain(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
-pub(crate) fn not_allowed() -> Response<Bytes> {
+pub(crate) fn not_allowed(allowed: &Method) -> Response<Bytes> {
     let mut response = plain(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-    response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+    response.headers_mut().insert(header::ALLOW, allowed.as_str().parse().expect("a method is a valid header value"));
     response
 }
 

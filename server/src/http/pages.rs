@@ -3,7 +3,9 @@
 //! Routing uses only this table, so no endpoint is exposed by accident. `docs/etcd-compatibility.md` has a row for each
 //! (`tests::every_page_is_documented`).
 
-use super::{EndpointSet, health::Selection, member_status, profile, timeline};
+use http::Method;
+
+use super::{EndpointSet, health::Selection, leave, member_status, profile, timeline};
 
 /// An endpoint's access rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +33,8 @@ pub(super) enum Kind {
     /// This and `LockClients` supply another member's web console.
     MemberStatus,
     LockClients,
+    /// Passes on the requests of a handover.
+    Leave,
     /// Completes another member's timeline.
     Timeline,
     /// Repeats a service's health check for the leader.
@@ -51,6 +55,11 @@ pub(super) struct Page {
 }
 
 impl Page {
+    /// A page that stops programs needs POST, so that no health check or link can trigger it.
+    pub(super) fn method(&self) -> Method {
+        if self.kind == Kind::Leave { Method::POST } else { Method::GET }
+    }
+
     pub(super) fn is_for_members(&self) -> bool {
         self.access == AccessRule::Members
     }
@@ -58,7 +67,7 @@ impl Page {
 
 const CLIENT_AND_METRICS: &[EndpointSet] = &[EndpointSet::Client, EndpointSet::Metrics];
 
-pub(super) const PAGES: [Page; 14] = [
+pub(super) const PAGES: [Page; 15] = [
     page(Kind::Version, "/version", &[EndpointSet::Client, EndpointSet::Metrics, EndpointSet::Peer]),
     page(Kind::Health, "/health", CLIENT_AND_METRICS),
     page(Kind::Probe, "/livez", CLIENT_AND_METRICS),
@@ -69,6 +78,7 @@ pub(super) const PAGES: [Page; 14] = [
     members_page(Kind::HashKv, "/members/hashkv"),
     members_page(Kind::MemberStatus, member_status::PATH),
     members_page(Kind::LockClients, member_status::LOCK_CLIENTS_PATH),
+    members_page(Kind::Leave, leave::PATH),
     members_page(Kind::Timeline, timeline::PATH),
     members_page(Kind::SecondOpinion, super::second_opinion::PATH),
     // Its callers still have etcd's data, and cannot prove themselves. It holds only IDs and log positions.

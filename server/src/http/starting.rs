@@ -46,7 +46,7 @@ impl Starting {
             return not_found();
         }
         if request.method() != Method::GET {
-            return not_allowed();
+            return not_allowed(&Method::GET);
         }
 
         let query = request.uri().query().unwrap_or("");

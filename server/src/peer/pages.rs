@@ -7,7 +7,7 @@ use bytes::Bytes;
 use conclave_net::{tls::Dialer, url::Endpoint};
 use conclave_node::peers::guard::{Guard, Verdict};
 use conclave_storage::types::MemberId;
-use http::HeaderMap;
+use http::{HeaderMap, Method};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::{challenge::SocketChallenger, socket::connect};
@@ -27,11 +27,22 @@ impl PeerPages {
     /// Fetches a page from `member` at `url`. Returns the whole response, including its head. The caller sets the
     /// timeout.
     pub(crate) async fn http_get(&self, member: MemberId, url: &str, path: &str) -> Result<Vec<u8>, String> {
+        self.request(&Method::GET, member, url, path).await
+    }
+
+    /// Like [`Self::http_get`], with any method. The request has no body.
+    pub(crate) async fn request(
+        &self,
+        method: &Method,
+        member: MemberId,
+        url: &str,
+        path: &str,
+    ) -> Result<Vec<u8>, String> {
         let endpoint = Endpoint::parse(url)?;
         let host = endpoint.server_name();
         let pass = format!("{:x}.{}", self.guard.member().0, BASE64.encode(self.guard.pass_for(member, url)));
         let request =
-            format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n{PASS_HEADER}: {pass}\r\nconnection: close\r\n\r\n");
+            format!("{method} {path} HTTP/1.1\r\nhost: {host}\r\n{PASS_HEADER}: {pass}\r\nconnection: close\r\n\r\n");
 
         let response = async {
             let stream = connect(self.tls.local(), &endpoint).await?;

@@ -16,6 +16,7 @@ mod ended_calls;
 mod exit_codes;
 mod first_start;
 mod generated;
+mod handover_protocol;
 mod large_values;
 mod leadership;
 mod lock_conformance;

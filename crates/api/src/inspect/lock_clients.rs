@@ -1,4 +1,5 @@
 //! Finds the client process (host, PID and program) that holds or waits for a lock, for Inspect.ListLocks.
+//! Admin.HandOver reaches those clients the same way.
 //!
 //! A client describes itself when it opens a LockSession stream. The description is not stored with the lock's key,
 //! because keys and values must stay as etcd's clients expect them. Instead, the member that serves the stream keeps it
@@ -15,10 +16,13 @@ use std::{
 
 use conclave_state::members;
 use conclave_storage::types::{LeaseId, Revision};
-use conclave_wire::conclave::{admin::v1::LockClient, v1::ClientProcess};
+use conclave_wire::conclave::{
+    admin::v1::LockClient,
+    v1::{ClientProcess, lock_event::State},
+};
 use futures::future::join_all;
 
-use crate::{Api, services::session::HeldSession};
+use crate::{Api, lock_session::leave_requests::LeaveRequests, services::session::HeldSession};
 
 const MAX_TEXT_BYTES: usize = 255;
 /// Bounds the work of a query.
@@ -28,9 +32,25 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Identifies a lock's key by its lease and create revision.
 pub type LockKeyId = (LeaseId, Revision);
 
+/// A query about the clients behind some keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockQuery {
+    Find,
+    /// Asks those that can hand over to leave their queue, if they are in this state. The answer lists only them.
+    AskToLeave(State),
+}
+
+/// Where the requests for an acquisition that can hand over go.
+#[derive(Clone, Debug)]
+pub(crate) struct LeaveAddress {
+    pub(crate) stream: Arc<LeaveRequests>,
+    pub(crate) acquisition: u64,
+}
+
 #[derive(Debug)]
 struct Entry {
     client: Arc<LockClient>,
+    leave_address: Option<LeaveAddress>,
     holds: bool,
     since_unix_ms: i64,
 }
@@ -40,18 +60,28 @@ struct Entry {
 pub struct LockDirectory(Mutex<BTreeMap<(LockKeyId, u64), Entry>>);
 
 impl LockDirectory {
-    /// Returns the clients of those `keys` that this member knows.
+    /// Applies `query` to those `keys` that this member knows, and returns their clients.
     #[must_use]
-    pub fn find(&self, keys: &[LockKeyId]) -> Vec<LockClient> {
+    pub fn answer(&self, query: LockQuery, keys: &[LockKeyId]) -> Vec<LockClient> {
         let entries = self.entries();
         // If several streams of a session list the key, the newest one counts.
-        let find = |key: &LockKeyId| {
-            let (_, Entry { client, holds, since_unix_ms }) =
-                entries.range((*key, 0)..=(*key, u64::MAX)).next_back()?;
+        let answer = |key: &LockKeyId| {
+            let (_, entry) = entries.range((*key, 0)..=(*key, u64::MAX)).next_back()?;
+            if let LockQuery::AskToLeave(state) = query {
+                let address = entry.leave_address.as_ref()?;
+                address.stream.add(address.acquisition, state);
+            }
+
             let (_, Revision(token)) = *key;
-            Some(LockClient { token, holds: *holds, since_unix_ms: *since_unix_ms, ..LockClient::clone(client) })
+            Some(LockClient {
+                token,
+                holds: entry.holds,
+                since_unix_ms: entry.since_unix_ms,
+                can_hand_over: entry.leave_address.is_some(),
+                ..LockClient::clone(&entry.client)
+            })
         };
-        keys.iter().take(MAX_KEYS_PER_QUERY).filter_map(find).collect()
+        keys.iter().take(MAX_KEYS_PER_QUERY).filter_map(answer).collect()
     }
 
     /// Returns the guard for a key's entry, which appears at its first update. `token` is the key's create revision.
@@ -73,8 +103,9 @@ pub(crate) struct Listing {
 }
 
 impl Listing {
-    pub(crate) fn update(&self, holds: bool, since_unix_ms: i64) {
-        self.directory.entries().insert(self.id, Entry { client: Arc::clone(&self.client), holds, since_unix_ms });
+    pub(crate) fn update(&self, holds: bool, since_unix_ms: i64, leave_address: Option<LeaveAddress>) {
+        let entry = Entry { client: Arc::clone(&self.client), leave_address, holds, since_unix_ms };
+        self.directory.entries().insert(self.id, entry);
     }
 }
 
@@ -101,18 +132,20 @@ pub(crate) fn describe(session: &HeldSession, process: &ClientProcess) -> LockCl
     }
 }
 
-/// Asks all members for the clients of the keys.
-pub(super) async fn ask_members(api: &Api, keys: &[LockKeyId]) -> BTreeMap<LockKeyId, LockClient> {
+/// Passes `query` to all members, and returns the clients that they report.
+pub(crate) async fn ask_members(api: &Api, query: LockQuery, keys: &[LockKeyId]) -> BTreeMap<LockKeyId, LockClient> {
     let batches: Vec<_> = keys.chunks(MAX_KEYS_PER_QUERY).collect();
 
     // Start with this member's directory. `probe` queries the other members through their peer ports.
-    let mut clients: Vec<_> = batches.iter().flat_map(|batch| api.inspector.lock_clients.find(batch)).collect();
+    let mut clients: Vec<_> =
+        batches.iter().flat_map(|batch| api.inspector.lock_clients.answer(query, batch)).collect();
     if let Some(probe) = &api.inspector.samples.probe {
         let members = members::all(&api.handle.read_view().view);
         let mut queries = Vec::new();
         for member in members.iter().filter(|member| member.id != api.member) {
             for batch in &batches {
-                queries.push(tokio::time::timeout(MEMBER_TIMEOUT, probe.lock_clients(&api.handle, member, batch)));
+                let answer = probe.lock_clients(&api.handle, member, query, batch);
+                queries.push(tokio::time::timeout(MEMBER_TIMEOUT, answer));
             }
         }
         // A member that times out adds nothing.

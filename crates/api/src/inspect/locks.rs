@@ -23,7 +23,7 @@ use conclave_wire::conclave::admin::v1 as pb;
 use super::{
     Allowance, PAGE_BYTES, Scope, consul_locks, keys,
     leases::{self, MAX_EXAMINED_KEYS, PageKeys},
-    lock_clients::{self, LockKeyId},
+    lock_clients::{self, LockKeyId, LockQuery},
 };
 use crate::{
     Api,
@@ -49,7 +49,7 @@ pub(crate) async fn list(api: &Api, message: Bytes, metadata: Metadata) -> Resul
     let scope = Scope::of(api, &metadata).await?;
     let (mut page, queues) = api.readers.run(move || read(&scope, &request)).await?;
 
-    let clients = lock_clients::ask_members(api, &keys_to_ask_for(&queues)).await;
+    let clients = lock_clients::ask_members(api, LockQuery::Find, &keys_to_ask_for(&queues)).await;
     page.locks = queues.into_iter().map(|queue| queue.with_clients(&clients)).collect();
 
     let entries = page.locks.iter_mut().flat_map(|lock| &mut lock.queue);

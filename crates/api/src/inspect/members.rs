@@ -15,7 +15,7 @@ use conclave_wire::conclave::admin::v1::{LockClient, MemberSample, TimelineReque
 use futures::future::join_all;
 use tokio::{sync::Mutex, time::timeout};
 
-use super::lock_clients::LockKeyId;
+use super::lock_clients::{LockKeyId, LockQuery};
 
 const MAX_AGE: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,11 +28,12 @@ pub trait MemberProbe: Send + Sync {
     /// Reads the current status of `member`. `handle` belongs to the local member.
     fn sample<'a>(&'a self, handle: &'a Handle, member: &'a Member) -> Pin<Box<dyn Future<Output = Probed> + 'a>>;
 
-    /// Asks another member for the clients of lock keys. Returns none if it does not respond.
+    /// Passes a query about lock keys to another member. Returns no clients if it does not respond.
     fn lock_clients<'a>(
         &'a self,
         handle: &'a Handle,
         member: &'a Member,
+        query: LockQuery,
         keys: &'a [LockKeyId],
     ) -> Pin<Box<dyn Future<Output = Vec<LockClient>> + 'a>>;
 

@@ -14,7 +14,7 @@
 //! A release has `writes_completed` set if no write that was made under the lock is still in flight. The next waiter
 //! may then get the lock before the release has committed.
 
-use std::{rc::Rc, time::Duration};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use conclave_state::{
@@ -28,7 +28,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::context::{Context, OfferedRelease, retry_write};
 use crate::{
-    inspect::lock_clients::Listing,
+    inspect::lock_clients::{LeaveAddress, Listing},
     pipeline::status::Status,
     wait_queue::{
         attempt,
@@ -61,6 +61,8 @@ pub(super) struct Acquisition {
     id: u64,
     options: AcquireOptions,
     has_etcd_key: bool,
+    /// The client follows a handover's requests, and the lock is a mutex for which it waits.
+    can_hand_over: bool,
     /// Receives the client's request to release the lock, or to stop waiting for it.
     released: oneshot::Receiver<ReleaseLock>,
     /// Counts towards the member's limit on waiters until the grant.
@@ -98,6 +100,7 @@ impl Acquisition {
             id: request.id,
             options,
             has_etcd_key: request.etcd_key,
+            can_hand_over: request.can_hand_over && rule == Rule::Holders(1) && !request.no_wait,
             released,
             waiter_permit: None,
             listing: None,
@@ -359,10 +362,12 @@ impl Acquisition {
     }
 
     fn update_listing(&mut self, waiter: &WaiterKey) {
-        let Context { api, client, .. } = &*self.context;
+        let Context { api, client, leave_requests, .. } = &*self.context;
+        let leave_address =
+            self.can_hand_over.then(|| LeaveAddress { stream: Arc::clone(leave_requests), acquisition: self.id });
         let since_unix_ms = self.since_unix_ms();
         let listing = self.listing.get_or_insert_with(|| api.inspector.lock_clients.listing(client, waiter.revision));
-        listing.update(self.is_held, since_unix_ms);
+        listing.update(self.is_held, since_unix_ms, leave_address);
     }
 
     fn since_unix_ms(&self) -> i64 {

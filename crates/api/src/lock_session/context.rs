@@ -23,6 +23,7 @@ use conclave_wire::{
 };
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
+use super::leave_requests::LeaveRequests;
 use crate::{
     Api,
     inspect::lock_clients,
@@ -57,6 +58,7 @@ pub(super) struct Context {
     pub(super) key_prefix: Bytes,
     /// Describes the client process to administrators who inspect locks.
     pub(super) client: Arc<LockClient>,
+    pub(super) leave_requests: Arc<LeaveRequests>,
     /// The keys of the running acquisitions, which the sweep spares.
     pub(super) keys_in_use: RefCell<BTreeSet<Bytes>>,
     /// The releases that have not committed, numbered in order of arrival. A number is added when the client's request
@@ -93,6 +95,7 @@ impl Context {
             stream: session.stream,
             key_prefix: Bytes::copy_from_slice(&start.key_prefix),
             client: Arc::new(lock_clients::describe(session, &start.process.clone().unwrap_or_default())),
+            leave_requests: Arc::default(),
             keys_in_use: RefCell::default(),
             pending_releases: watch::Sender::new(BTreeSet::from_iter(is_resumed.then_some(FIRST_SWEEP))),
             offered_release: RefCell::default(),

@@ -6,6 +6,7 @@
 //!
 //! This file reads the stream. [`table`] starts a task for each [`acquisition`], and the tasks share a [`context`].
 //! [`sweep`] deletes the keys that earlier streams left behind, whenever [`sweepers`] finds that there may be some.
+//! [`leave_requests`] brings the requests of a handover to the stream.
 //!
 //! # Invariants
 //!
@@ -21,6 +22,7 @@
 
 mod acquisition;
 mod context;
+pub(crate) mod leave_requests;
 mod sweep;
 pub(crate) mod sweepers;
 mod table;
@@ -35,7 +37,7 @@ use conclave_wire::conclave::v1::{
     lock_event::State, lock_session_request::Request,
 };
 
-use self::table::{MAX_ACQUISITIONS, MAX_TABLE_BYTES, Table};
+use self::table::{MAX_ACQUISITIONS, MAX_TABLE_BYTES, Notice, Table};
 use crate::{
     Api,
     pipeline::{
@@ -84,13 +86,17 @@ pub(crate) async fn run(
             biased;
             // Completes only if the session ends or fails.
             ended = session.run() => Some(codec::encode(&with_status(ended?))),
-            event = locks.next_event() => {
-                let event = event.map_err(|error| session.detach(error))?;
-                if event.state() == State::Lost {
-                    session.record_lost_lock();
+            notice = locks.next_notice() => match notice.map_err(|error| session.detach(error))? {
+                Notice::Event(event) => {
+                    if event.state() == State::Lost {
+                        session.record_lost_lock();
+                    }
+                    Some(codec::encode(&with_event(event)))
                 }
-                Some(codec::encode(&with_event(event)))
-            }
+                Notice::Leave(request) => {
+                    Some(codec::encode(&LockSessionResponse { leave: Some(request), ..Default::default() }))
+                }
+            },
             message = messages.next() => {
                 let Some(message) = message? else { return Ok(()) };
                 let response = Box::pin(handle(api, message, &mut session, &mut locks)).await?;
@@ -178,10 +184,10 @@ impl Locks {
         matches!(self, Self::Used(table) if table.only_waits())
     }
 
-    async fn next_event(&mut self) -> Result<LockEvent, Error> {
+    async fn next_notice(&mut self) -> Result<Notice, Error> {
         match self {
             Self::Unused(_) => std::future::pending().await,
-            Self::Used(table) => table.next_event().await,
+            Self::Used(table) => table.next_notice().await,
         }
     }
 }

@@ -16,7 +16,7 @@ use conclave_state::{
     error::{Code, Error},
     memory::{Charge, Pool},
 };
-use conclave_wire::conclave::v1::{AcquireLock, LockEvent, ReleaseLock, StartSession, lock_event::State};
+use conclave_wire::conclave::v1::{AcquireLock, LeaveRequest, LockEvent, ReleaseLock, StartSession, lock_event::State};
 use futures::FutureExt;
 use tokio::{
     sync::{mpsc, oneshot},
@@ -45,6 +45,12 @@ pub(super) const FULL: Status = Status::new(
 );
 const BAD_ID: Status =
     Status::new(Code::InvalidArgument, "conclave: the id of an acquisition must not be 0 or already in use");
+
+/// A message from a table to its client.
+pub(super) enum Notice {
+    Event(LockEvent),
+    Leave(LeaveRequest),
+}
 
 struct Entry {
     bytes: usize,
@@ -202,16 +208,17 @@ impl Table {
         Ok(None)
     }
 
-    /// Returns the next event for the client. It is safe to cancel.
-    pub(super) async fn next_event(&mut self) -> Result<LockEvent, Error> {
+    /// Returns the next notice for the client. It is safe to cancel.
+    pub(super) async fn next_notice(&mut self) -> Result<Notice, Error> {
         let event = tokio::select! {
-            // An acquisition's final event must follow its others.
+            // An acquisition's final event must follow its others. So must a request that expects their state.
             biased;
             Some(event) = self.progress.recv() => {
                 self.record_if_held(event.id, &event);
-                return Ok(*event);
+                return Ok(Notice::Event(*event));
             }
             Some(ended) = self.tasks.join_next() => ended.unwrap_or(Err(Error::Stopped))?,
+            request = self.context.leave_requests.next() => return Ok(Notice::Leave(request)),
         };
         self.ended_tasks.update(|count| count - 1);
         self.held.remove(&event.id);
@@ -221,7 +228,7 @@ impl Table {
                 self.context.finish_release(number);
             }
         }
-        Ok(event)
+        Ok(Notice::Event(event))
     }
 
     /// Drops the table because the session has ended. Its locks cannot continue on another stream, so the flag makes

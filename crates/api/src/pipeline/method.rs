@@ -143,6 +143,7 @@ methods! {
         AdminImportZnodes = "ImportZnodes" Unary,
         AdminArchive = "Archive" ServerStream,
         AdminLog = "Log" Unary,
+        AdminHandOver = "HandOver" Unary,
     }
     "grpc.health.v1.Health" {
         HealthCheck = "Check" Unary,

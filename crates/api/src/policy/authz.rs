@@ -71,6 +71,7 @@ pub(crate) fn requirement(method: Method) -> Requirement {
         | InspectListLocks | WatchMany | PutNumbered | LockAcquire | LockRelease | Lock | Unlock | Campaign
         | Proclaim | Leader | Observe | Resign | LockSession | InspectListDeletions => Requirement::ByMessage,
         InspectTimeline | InspectListTimelines | InspectRevisionTimes | InspectRevisionAt => Requirement::ByMessage,
+        AdminHandOver => Requirement::ByMessage,
         RegistryRegister
         | RegistryDeregister
         | RegistrySetCheck

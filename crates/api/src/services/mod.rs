@@ -14,6 +14,7 @@ pub(crate) mod downgrade;
 mod downloads;
 pub(crate) mod election;
 pub(crate) mod fenced_lock;
+pub(crate) mod handover;
 pub(crate) mod health;
 pub(crate) mod inline_reads;
 pub(crate) mod keep_alive;

@@ -15,6 +15,7 @@
 //! - Locks are granted in queue order. A shared waiter waits only for older exclusive keys (`wait_queue::tests`).
 //! - A release takes effect as soon as the holder reports it, if all the holder's writes were acknowledged: the next
 //!   holder's writes follow them in the log (`waiters::tests`, simulator X3).
+//! - A handover asks only the holder that it names, and only while its successor is next (`handover::tests`, simulator X10).
 //! - Leaving a queue costs only a lookup of the waiter's key, regardless of the queue's length.
 //!
 //! Streams and calls are in `api`, expiry in `lease`, and keys in `mvcc`.
@@ -22,6 +23,7 @@
 //! References: Burrows, "The Chubby lock service" (2006), section 2.8 for jeopardy and 2.4 for sequencers and
 //! lock-delay.
 
+mod handover;
 mod hold;
 mod load;
 mod lock_key;
@@ -31,6 +33,7 @@ mod wait_queue;
 mod waiters;
 mod written;
 
+pub use handover::{Contender, HandoverStep};
 pub use hold::{Hold, Terms, TermsError};
 pub use load::{MIN_SESSIONS, SessionLoad};
 pub use lock_key::{is_lock_key, lock_prefix};

@@ -471,12 +471,14 @@ fn waiter_calls() -> Vec<Call> {
     let leave = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
     let acquire = AcquireRequest { name: "l".into(), session: LEASE, place: 1, ..Default::default() };
     let release = ReleaseRequest { key: key.clone(), token: 1, answered: true };
+    let hand_over = admin::HandOverRequest { name: "l".into(), ..Default::default() };
     vec![
         Call {
             after: vec![(Method::DeleteRange, Bytes::from(leave.encode_to_vec()))],
             ..Call::keys_of(Method::LockAcquire, &acquire, vec![see, write.clone(), need(Write, LEASED_KEY, b"")])
         },
         Call::keys_of(Method::LockRelease, &release, vec![need(Read, &key, b""), write]),
+        Call::keys_of(Method::AdminHandOver, &hand_over, vec![need(Read, b"l/", b"l0"), need(Write, b"l/", b"l0")]),
     ]
 }
 

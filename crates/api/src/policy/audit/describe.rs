@@ -207,6 +207,10 @@ fn coordination_fields(method: Method, body: Bytes) -> Result<Fields, Status> {
         Method::Resign => leader_key_fields(codec::decode::<ResignRequest>(body)?.leader),
         Method::LockAcquire => pick!(body, AcquireRequest, "name" Name name, "lease" Lease session),
         Method::LockRelease => pick!(body, ReleaseRequest, "key" Name key),
+        Method::AdminHandOver => pick!(
+            body, admin::HandOverRequest,
+            "name" Name name, "holder" Number holder_token, "successor" Number successor_token
+        ),
         Method::PutNumbered => pick!(body, PutNumberedRequest, "prefix" Name prefix, "lease" Lease lease),
         _ => auth_fields(method, body)?,
     })
