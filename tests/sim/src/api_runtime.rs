@@ -19,16 +19,20 @@ use std::{
 
 use bytes::Bytes;
 use conclave_api::{
-    Api, Busy, Call, Common, ConnectionState, Limits, Method, Part, Passwords, PreAuth, Readers, Signals, Status,
-    ZnodeRules, waiter_permits,
+    Api, Busy, Call, Common, ConnectionState, Inspector, Limits, LockDirectory, Method, Part, Passwords, PreAuth,
+    Readers, Signals, Status, ZnodeRules, waiter_permits,
 };
 use conclave_net::tls::{Caller, PresentedCertificate};
 use conclave_node::{metrics::Calls, runtime::stepped::Stepped};
 use conclave_registry::Registry;
 use conclave_state::memory::Budget;
-use conclave_wire::conclave::v1::{LockSessionRequest, LockSessionResponse};
+use conclave_storage::types::Revision;
+use conclave_wire::conclave::{
+    admin::v1::{HandOverRequest, HandOverResponse},
+    v1::{LockSessionRequest, LockSessionResponse},
+};
 use futures::{FutureExt, StreamExt, stream};
-use prost::Message as _;
+use prost::Message;
 use tokio::{
     runtime::Runtime,
     sync::{mpsc, oneshot, watch},
@@ -36,7 +40,11 @@ use tokio::{
     time::Instant,
 };
 
-use super::{disk::SimDir, permissions::ROOT};
+use super::{
+    disk::SimDir,
+    peer_queries::{PeerQueries, PeerQuery},
+    permissions::ROOT,
+};
 
 /// Tasks that wake each other this often, while no time passes, are in an endless loop.
 const MAX_ROUNDS: usize = 10_000;
@@ -68,6 +76,14 @@ impl StreamInput {
     }
 }
 
+/// One call of `Admin.HandOver`.
+pub(super) struct HandoverCall {
+    pub(super) caller: usize,
+    pub(super) request: HandOverRequest,
+    /// The committed revision when it began.
+    pub(super) called: Revision,
+}
+
 /// Set when a task is ready to run.
 struct Woken(AtomicBool);
 
@@ -89,6 +105,9 @@ pub(super) struct ApiRuntime {
     /// All streams share it, so that a heartbeat can count for several.
     connection: ConnectionState,
     output: Output,
+    handover_steps: Rc<RefCell<Vec<(HandoverCall, HandOverResponse)>>>,
+    lock_clients: Arc<LockDirectory>,
+    peer_queries: PeerQueries,
     /// Nothing is ever sent here, but streams end if a sender is dropped.
     _signals: watch::Sender<bool>,
 }
@@ -100,7 +119,9 @@ impl ApiRuntime {
         tasks.spawn_local(dispatcher);
 
         let (signals, never) = watch::channel(false);
-        let common = common(runtime.block_on(async { Instant::now() }), never);
+        let (lock_clients, peer_queries) = (Arc::default(), PeerQueries::default());
+        let inspector = Inspector::new(Box::new(peer_queries.clone()), Arc::clone(&lock_clients), None);
+        let common = common(runtime.block_on(async { Instant::now() }), never, inspector);
         Self {
             tasks,
             runtime,
@@ -109,6 +130,9 @@ impl ApiRuntime {
             api: Rc::new(Api::new(handle, common, Arc::new(Calls::new(Method::ALL.len())))),
             connection: ConnectionState::default(),
             output: Output::default(),
+            handover_steps: Rc::default(),
+            lock_clients,
+            peer_queries,
             _signals: signals,
         }
     }
@@ -143,6 +167,33 @@ impl ApiRuntime {
         self.output.take()
     }
 
+    /// Takes the calls of `Admin.HandOver` that have succeeded.
+    pub(super) fn take_handover_steps(&self) -> Vec<(HandoverCall, HandOverResponse)> {
+        self.handover_steps.take()
+    }
+
+    pub(super) fn take_peer_queries(&self) -> Vec<PeerQuery> {
+        self.peer_queries.take()
+    }
+
+    /// Answers another member's query, as the peer port would.
+    pub(super) fn answer(&self, query: PeerQuery) {
+        // This fails only if the query has timed out.
+        let _ = query.reply.send(self.lock_clients.answer(query.query, &query.keys));
+    }
+
+    /// Starts the handler of a call. A call that fails has no result.
+    pub(super) fn hand_over(&self, call: HandoverCall) {
+        let (api, steps) = (Rc::clone(&self.api), Rc::clone(&self.handover_steps));
+        self.tasks.spawn_local(async move {
+            let Ok(mut started) = start_call(api, Method::AdminHandOver, ConnectionState::default()) else { return };
+            let Ok(mut responses) = started.unary(call.request.encode_to_vec().into()).await else { return };
+            if let Some(Ok(part)) = responses.next().await {
+                steps.borrow_mut().push((call, decode(part)));
+            }
+        });
+    }
+
     /// Starts the handler of a `LockSession` stream.
     pub(super) fn accept(&self, id: StreamId) -> StreamInput {
         let (requests, received) = mpsc::unbounded_channel();
@@ -163,31 +214,39 @@ impl ApiRuntime {
     }
 }
 
-/// Runs one call for a client with root's certificate.
+/// Starts a call for a client with root's certificate.
+fn start_call(api: Rc<Api>, method: Method, connection: ConnectionState) -> Result<Call, Status> {
+    let root = Caller { common_name: ROOT.to_owned(), is_user: true, ..Caller::default() };
+    let request =
+        http::Request::builder().header("hasleader", "true").extension(PresentedCertificate(Some(root.into())));
+    let (parts, ()) = request.body(()).expect("the header is valid").into_parts();
+    Call::start(api, method, &parts, connection)
+}
+
+fn decode<M: Message + Default>(part: Part) -> M {
+    let Part::Message(message) = part else { panic!("a response about one lock is small") };
+    let mut bytes = Vec::new();
+    message.write(&mut bytes);
+    M::decode(&bytes[..]).expect("the response is valid")
+}
+
+/// Serves one `LockSession` stream.
 async fn serve(
     api: Rc<Api>,
     connection: ConnectionState,
     mut requests: mpsc::UnboundedReceiver<Bytes>,
     send: &impl Fn(Frame),
 ) -> Result<(), Status> {
-    let root = Caller { common_name: ROOT.to_owned(), is_user: true, ..Caller::default() };
-    let request =
-        http::Request::builder().header("hasleader", "true").extension(PresentedCertificate(Some(root.into())));
-    let (parts, ()) = request.body(()).expect("the header is valid").into_parts();
     let requests = stream::poll_fn(move |cx| requests.poll_recv(cx)).map(Ok);
-
-    let mut responses = Call::start(api, Method::LockSession, &parts, connection)?.stream(Box::pin(requests), None);
+    let mut responses = start_call(api, Method::LockSession, connection)?.stream(Box::pin(requests), None);
     while let Some(part) = responses.next().await {
-        let Part::Message(message) = part? else { panic!("a response about one lock is small") };
-        let mut bytes = Vec::new();
-        message.write(&mut bytes);
-        send(Frame::Response(LockSessionResponse::decode(&bytes[..]).expect("the response is valid")));
+        send(Frame::Response(decode(part?)));
     }
     Ok(())
 }
 
 /// Returns the server's default settings, with pools that have no threads.
-fn common(started: Instant, never: watch::Receiver<bool>) -> Common {
+fn common(started: Instant, never: watch::Receiver<bool>, inspector: Inspector) -> Common {
     let limits = Limits {
         max_request_bytes: 3 << 19,
         max_txn_ops: 128,
@@ -223,7 +282,7 @@ fn common(started: Instant, never: watch::Receiver<bool>) -> Common {
         traces: None,
         signals,
         busy: Busy::new(false),
-        inspector: Arc::default(),
+        inspector: Arc::new(inspector),
         waiter_permits: waiter_permits(),
         queue_watchers: Arc::default(),
         registry: Arc::new(Registry::new(Default::default())),

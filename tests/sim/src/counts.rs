@@ -179,6 +179,10 @@ counts! {
     session_ends_reported: "ends of sessions that a member reported", rare;
     locks_held: "lock acquisitions", rare;
     locks_early: "lock acquisitions before the release was logged", rarely;
+    handovers: "handovers that reached their successor", rare;
+    handovers_overtaken: "handovers whose holder or successor left first", rare;
+    waiters_left: "waiters that made way for a successor", rare;
+    leave_requests_ignored: "requests to leave that met another state than expected", rarely;
     jobs_repeated: "jobs that were claimed again", with_recipes;
     records_repeated: "records that were handled again", with_recipes;
     shards_gained: "shards that got an owner", with_recipes;

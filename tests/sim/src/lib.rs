@@ -55,6 +55,7 @@ mod guard;
 mod machine;
 pub mod member;
 mod network;
+mod peer_queries;
 mod peers;
 mod probe;
 mod start;

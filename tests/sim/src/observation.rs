@@ -121,6 +121,16 @@ pub enum Observation {
         key: Bytes,
         token: Revision,
     },
+    /// A call to hand the lock over names this token as the holder's.
+    HolderNamed(Revision),
+    /// A call with these tokens has asked a holder to step down. It began at the revision `called`.
+    HolderAsked {
+        holder: Revision,
+        successor: Revision,
+        called: Revision,
+    },
+    /// The holder of this token stops its work because it was asked to.
+    SteppedDown(Revision),
     /// A client relies on its session until this true time.
     Promised {
         session: LeaseId,

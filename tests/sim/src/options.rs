@@ -75,6 +75,8 @@ pub struct Options {
     pub recipes: bool,
     /// ZooKeeper clients run too: in every eleventh seed.
     pub zookeeper: bool,
+    /// Administrators hand the lock over: in every third seed, unless clocks drift.
+    pub handovers: bool,
     /// Mean time between operator actions.
     pub change_ms: u64,
     /// Snapshot chunk size. Small chunks split even a small state.
@@ -143,6 +145,7 @@ impl Options {
             forced_recoveries: rng.random_bool(0.2),
             recipes: false,
             zookeeper: false,
+            handovers: false,
             late_members: false,
         }
     }

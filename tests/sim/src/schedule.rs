@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use conclave_replica::raft::message::Message;
 use conclave_storage::types::MemberId;
 
-use super::api_runtime::{Frame, StreamId};
+use super::{
+    api_runtime::{Frame, StreamId},
+    peer_queries::PeerQuery,
+};
 
 /// The threads of a member, each scheduled on its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,6 +84,10 @@ pub(super) enum Task {
     Watcher(usize),
     /// A lock client takes its next step.
     Holder(usize),
+    /// An administrator makes its next call to hand the lock over.
+    Handover(usize),
+    /// A member's query about lock clients reaches another member.
+    PeerQuery(Box<PeerQuery>),
     /// Polls the recipe clients.
     Tenants,
     ZooKeeper,

@@ -17,7 +17,7 @@ use super::{
     clients::{Client, SlowReader},
     commands::Leases,
     counts::Counts,
-    holders::{HOLDERS, Holder, Streams},
+    holders::{HOLDERS, Handovers, Holder, Streams},
     invariants::Checker,
     machine::Machine,
     nemesis::ActiveFault,
@@ -57,6 +57,7 @@ pub struct World {
     pub(super) watchers: Vec<Watcher>,
     pub(super) leases: Leases,
     pub(super) holders: Vec<Holder>,
+    pub(super) handovers: Handovers,
     pub(super) tenants: Tenants,
     pub(super) zookeeper: ZooKeeperClients,
     /// The session streams that have not ended at their members.
@@ -91,6 +92,7 @@ impl World {
         let options = Options::draw(&mut rng, members);
         let options = Options { recipes: !options.drift && seed.is_multiple_of(8), ..options };
         let options = Options { late_members: seed.is_multiple_of(5), zookeeper: seed.is_multiple_of(11), ..options };
+        let options = Options { handovers: seed.is_multiple_of(3), ..options };
         Self::with(seed, options.with_theme(seed, members).with_situation(seed), rng, trace)
     }
 
@@ -130,6 +132,7 @@ impl World {
             watchers,
             leases: Leases::new(options.reused_leases),
             holders: (0..if options.drift { 0 } else { HOLDERS }).map(|_| Holder::default()).collect(),
+            handovers: Handovers::default(),
             tenants: Tenants::default(),
             zookeeper: ZooKeeperClients::default(),
             streams: BTreeMap::new(),
@@ -275,6 +278,8 @@ impl World {
             Task::Snapshot(transfer) => self.step_snapshot_transfer(transfer),
             Task::Watcher(watcher) => self.watcher(watcher),
             Task::Holder(holder) => self.holder(holder),
+            Task::Handover(caller) => self.call_handover(caller),
+            Task::PeerQuery(query) => self.peer_query_arrives(query),
             Task::Tenants => self.tenants(),
             Task::ZooKeeper => self.step_zookeeper(),
             Task::Frame(stream, frame) => self.session_frame_arrives(stream, *frame),

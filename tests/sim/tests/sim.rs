@@ -267,6 +267,29 @@ fn lock_sessions_hold_in_many_seeds() {
     with_lock_sessions(4..104);
 }
 
+fn with_handovers(seeds: u64) {
+    let options_of = |seed: u64| {
+        let drawn = World::new(seed, Some(3), false).options();
+        // Most faults keep the lock from changing hands, so half of the seeds have none.
+        let faults = if seed.is_multiple_of(2) { drawn } else { drawn.healed() };
+        Options { handovers: true, drift: false, recipes: false, zookeeper: false, clients: 1, think_ms: 500, ..faults }
+    };
+    cover(seeds, options_of, |all| {
+        [all.handovers, all.handovers_overtaken, all.waiters_left, all.leave_requests_ignored]
+    });
+}
+
+#[test]
+fn handovers_stop_only_the_named_holder() {
+    with_handovers(2);
+}
+
+#[test]
+#[ignore = "long: 100 seeds"]
+fn handovers_hold_in_many_seeds() {
+    with_handovers(100);
+}
+
 fn with_recipes(seeds: u64) {
     let options_of = |seed: u64| Options { recipes: true, drift: false, ..World::new(seed, None, false).options() };
     cover(seeds, options_of, |all| {

@@ -1,9 +1,10 @@
 //! Simulated clients that contend for a lock, each with a session. They speak the session protocol to the server's own
 //! handlers, over [`streams`] that stall, break and outlive their use.
 //!
-//! This file decides what a client sends, and [`responses`] handles what it receives. The clients run only when clock
-//! rates match, because session guarantees tolerate only 0.1% drift.
+//! This file decides what a client sends, and [`responses`] handles what it receives. [`handovers`] adds the
+//! administrators. The clients run only when clock rates match, because session guarantees tolerate only 0.1% drift.
 
+mod handovers;
 mod responses;
 mod session;
 mod streams;
@@ -19,7 +20,9 @@ use conclave_wire::conclave::v1::{
 };
 use rand::RngExt;
 
+pub(super) use self::handovers::Handovers;
 use self::{
+    handovers::CALLERS,
     session::{Link, Lock, Phase, Session},
     streams::Stream,
 };
@@ -91,6 +94,9 @@ impl World {
         (0..self.holders.len()).for_each(|at| self.schedule.after(START_US, Task::Holder(at)));
         if !self.holders.is_empty() {
             self.schedule.after(START_US, Task::ApiTimers);
+            if self.options.handovers {
+                (0..CALLERS).for_each(|caller| self.schedule.after(START_US, Task::Handover(caller)));
+            }
         }
     }
 
@@ -272,6 +278,7 @@ impl World {
     /// Ends the session once it has no key, and no old stream that could write one. Its end would hide a key that the
     /// member fails to delete.
     fn finish_session(&mut self, at: usize) {
+        self.session(at).stopping_work = None;
         self.release_lock(at);
         if self.old_streams(at).next().is_some() || self.unwanted_key(at).is_some() {
             return;
@@ -328,5 +335,11 @@ impl World {
 
 fn acquire_request(lock: &Lock) -> Request {
     let name = Bytes::from_static(LOCK_NAME);
-    Request::Acquire(AcquireLock { id: lock.id, name, last: lock.last.clone(), ..Default::default() })
+    Request::Acquire(AcquireLock {
+        id: lock.id,
+        name,
+        last: lock.last.clone(),
+        can_hand_over: true,
+        ..Default::default()
+    })
 }

@@ -31,6 +31,9 @@ impl World {
     pub(super) fn handle_session_response(&mut self, stream: StreamId, response: LockSessionResponse) {
         let Some(at) = self.holder_of(stream) else { return };
         response.events.into_iter().for_each(|event| self.handle_lock_event(at, event));
+        if let Some(request) = response.leave {
+            self.handle_leave_request(at, request);
+        }
         match response.status {
             Some(status) if status.ended => self.handle_session_end(at, LeaseId(status.session)),
             Some(status) => self.handle_promises(at, &status, &response.others_safe_ms),

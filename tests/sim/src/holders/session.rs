@@ -19,6 +19,8 @@ pub(super) struct Session {
     pub(super) lock: Option<Lock>,
     /// The last event of each acquisition whose release is not confirmed yet.
     pub(super) releases: BTreeMap<u64, LockEvent>,
+    /// The token of the latest hold that was asked to end, and until when its work runs.
+    pub(super) stopping_work: Option<(Revision, u64)>,
     pub(super) is_closing: bool,
 }
 
@@ -70,6 +72,7 @@ impl Session {
             heartbeat: Heartbeat::default(),
             lock: None,
             releases: BTreeMap::new(),
+            stopping_work: None,
             is_closing: false,
         }
     }
@@ -104,9 +107,10 @@ impl Session {
         Some(Revision(self.lock.as_ref()?.last.as_ref()?.token))
     }
 
-    /// Returns the token if the client believes that it holds the lock.
+    /// Returns the token if the client believes that it holds the lock, or still works as if it did.
     pub(super) fn believed_token(&self, now_ms: u64) -> Option<Revision> {
-        let is_held = self.lock.as_ref()?.held_until_ms.is_some();
-        self.token().filter(|_| is_held && self.is_protected(now_ms))
+        let is_held = self.lock.as_ref().is_some_and(|lock| lock.held_until_ms.is_some());
+        let working = self.stopping_work.filter(|(_, ends_ms)| now_ms < *ends_ms).map(|(token, _)| token);
+        self.token().filter(|_| is_held).or(working).filter(|_| self.is_protected(now_ms))
     }
 }

@@ -33,14 +33,17 @@ pub(crate) struct Stream {
 impl World {
     pub(super) fn open_stream(&mut self, holder: usize, member: usize) -> StreamId {
         let (id, seed) = (self.number(), self.rng.random());
+        let input = Some(self.api_of(member, seed).accept(id));
+        self.streams.insert(id, Stream { holder, member, input, to_member_us: 0, to_client_us: 0 });
+        id
+    }
+
+    /// Returns a serving member's handlers, which start with `seed` at their first use.
+    pub(super) fn api_of(&mut self, member: usize, seed: u64) -> &ApiRuntime {
         let machine = &mut self.machines[member];
         let clock_us = machine.local_us(self.schedule.now_us());
         let running = machine.member.as_mut().expect("the member serves");
-        let api = running.api.get_or_insert_with(|| ApiRuntime::new(&running.node, clock_us, seed));
-
-        let input = Some(api.accept(id));
-        self.streams.insert(id, Stream { holder, member, input, to_member_us: 0, to_client_us: 0 });
-        id
+        running.api.get_or_insert_with(|| ApiRuntime::new(&running.node, clock_us, seed))
     }
 
     pub(super) fn send_session_request(&mut self, id: StreamId, request: Request) {
@@ -120,7 +123,10 @@ impl World {
             return;
         }
 
-        for (id, frame) in api.take_output() {
+        let (frames, queries, steps) = (api.take_output(), api.take_peer_queries(), api.take_handover_steps());
+        queries.into_iter().for_each(|query| self.send_peer_query(query));
+        steps.into_iter().for_each(|(call, response)| self.handle_handover_response(call, &response));
+        for (id, frame) in frames {
             match &frame {
                 Frame::End(reason) => {
                     self.counts.promises_run_out += u64::from(reason.contains("no heartbeat arrived"));

@@ -10,7 +10,8 @@
 //!   compaction, complete, monotonic, and accurate.
 //! - Sessions: promises are kept, and reported ends are true.
 //! - Leases: expiry is never early or late, atomic, final and bound to its term; TTLs stay within the grant.
-//! - Locks: one holder with increasing tokens, fencing, a live key at acquisition, and ordered observation.
+//! - Locks: one holder with increasing tokens, fencing, a live key at acquisition, ordered observation, and
+//!   handovers that stop only the named holder.
 //! - Users: no access without permission or with an old token, and no outsider on the peer port.
 //! - Cluster: membership, one history, members without a vote, snapshots and feature levels.
 //!
@@ -61,6 +62,7 @@ mod l5_stale_leaders;
 mod l6_as_granted;
 mod l7_committed_ends;
 
+mod x10_handovers;
 mod x3_fenced;
 mod x4_alive;
 mod x6_observed;
@@ -210,6 +212,7 @@ fn all() -> Vec<(&'static str, Box<dyn Invariant>)> {
         ("X6 (observed in order)", Box::<x6_observed::Observed>::default()),
         ("X7 (reported ends are true)", Box::<x7_true_ends::TrueEnds>::default()),
         ("X9 (promises are kept)", Box::<x9_promises_kept::PromisesKept>::default()),
+        ("X10 (handovers stop nobody in vain)", Box::<x10_handovers::Handovers>::default()),
         ("A1 (permissions are enforced)", Box::<a1_authorized::Authorized>::default()),
         ("A2 (old tokens)", Box::<a2_old_tokens::OldTokens>::default()),
         ("A3 (outsiders are refused)", Box::<a3_outsiders::Outsiders>::default()),

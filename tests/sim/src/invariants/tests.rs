@@ -599,6 +599,14 @@ const LOCKS: &[(&str, &str, Mutation)] = &[
         history.insert(0, Observation::Promised { session, until_ms: u64::MAX });
         Some(history)
     }),
+    ("X10", "a holder steps down that no handover has named", |history| {
+        and_then(history, [Observation::HolderNamed(Revision(2)), Observation::SteppedDown(Revision(1))])
+    }),
+    ("X10", "a holder is asked although its successor is not in the queue", |mut history| {
+        let (position, _, holder) = first_grant(&history)?;
+        history.insert(position, Observation::HolderAsked { holder, successor: Revision(1), called: holder });
+        Some(history)
+    }),
     ("X6", "an observer sees an earlier holder", |history| {
         let observer = last(&history, |observation| match observation {
             Observation::Watch(watcher, Watch::Opened { options, .. }) if options.range == holders::queue_range() => {

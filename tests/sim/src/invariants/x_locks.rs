@@ -1,5 +1,6 @@
 //! X1, X2: later holders have higher tokens, and no two clients believe that they hold the lock at once. A client's
-//! belief lasts until its session's safe deadline, on its own clock.
+//! belief lasts until its session's safe deadline, on its own clock. After a request to step down, it lasts until the
+//! client's work has ended.
 
 use conclave_storage::types::Revision;
 
