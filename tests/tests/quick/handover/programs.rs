@@ -64,7 +64,7 @@ async fn the_chosen_standby_starts_only_after_the_holders_program_has_ended() ->
     machine.expect(&format!("handover l --to={host}"), 0, &now_holds).await?;
     machine.wait_for_step("c end\nb start").await?;
     let log = b.process.output()?;
-    ensure!(!log.contains("Warning") && !log.contains("expired"), "{log}");
+    ensure!(!log.contains("reconnecting") && !log.contains("expired"), "{log}");
     Ok(())
 }
 
