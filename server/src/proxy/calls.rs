@@ -130,14 +130,9 @@ impl Proxy {
             let (parts, body) = request.into_parts();
             let feeds = Rc::clone(&self.feeds);
             let namespace = self.namespace.clone();
-            return transport::stream(Body::other(WatchBody::new(
-                feeds,
-                namespace,
-                CallerKey::of(&parts.headers),
-                body,
-                transport::encoding(&parts.headers),
-                account,
-            )));
+            let (caller, encoding) = (CallerKey::of(&parts.headers), transport::encoding(&parts.headers));
+            let watches = WatchBody::new(feeds, namespace, caller, body, encoding, account);
+            return transport::stream(Body::other(watches.for_client(&parts.headers)));
         }
         if path == renewals::KEEP_ALIVE_PATH {
             let (parts, body) = request.into_parts();

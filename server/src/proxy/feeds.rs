@@ -277,7 +277,10 @@ impl Feeds {
                     sleep(backoff).await;
                 }
                 // A cancellation is final for the client, but it logs in again when it reopens a broken stream.
-                Ended::Canceled(response) if first.created.get() && is_stale_token(&response.cancel_reason) => {
+                Ended::Canceled(response)
+                    if is_stale_token(&response.cancel_reason)
+                        && (first.created.get() || first.stream.could_get_new_token()) =>
+                {
                     first.stream.fail(&STALE_TOKEN);
                     self.cancel_watcher(&first);
                 }

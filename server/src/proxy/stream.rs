@@ -73,6 +73,8 @@ pub(super) struct Stream {
     awaits_progress: Cell<bool>,
     /// Another progress request has arrived since the feeds were last asked.
     has_newer_progress_request: Cell<bool>,
+    /// The client is etcd's Go client, which logs in again whenever it reopens a stream.
+    logs_in_again: Cell<bool>,
 }
 
 impl Stream {
@@ -88,7 +90,13 @@ impl Stream {
             failed: RefCell::default(),
             awaits_progress: Cell::new(false),
             has_newer_progress_request: Cell::new(false),
+            logs_in_again: Cell::new(false),
         }
+    }
+
+    /// Whether the stream's token has worked, and its client would open another stream with a new one.
+    pub(super) fn could_get_new_token(&self) -> bool {
+        self.logs_in_again.get() && self.watchers.borrow().values().any(|watcher| watcher.created.get())
     }
 
     /// Queues a response. Returns false if the outbox is full or earlier responses are waiting.
@@ -244,6 +252,12 @@ pub(super) struct WatchBody {
 }
 
 impl WatchBody {
+    /// Notes which kind of client has sent these headers.
+    pub(super) fn for_client(self, headers: &http::HeaderMap) -> Self {
+        self.stream.logs_in_again.set(conclave_api::is_from_etcd_go_client(headers));
+        self
+    }
+
     pub(super) fn new(
         feeds: Rc<Feeds>,
         namespace: Namespace,

@@ -29,7 +29,7 @@ use conclave_wire::{
 use conclave_zookeeper::codec::Opcode;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming, metadata::MetadataMap};
+use tonic::{Code, Status, Streaming, metadata::MetadataMap, transport::Endpoint};
 
 /// A member with authentication, and its administrator.
 pub(crate) struct Member {
@@ -75,7 +75,7 @@ async fn log_in(address: SocketAddr, user: &str) -> Result<Client> {
 
 /// One stream with a watcher of each key. Their IDs count from 0.
 pub(crate) struct Watches {
-    _requests: mpsc::Sender<pb::WatchRequest>,
+    requests: mpsc::Sender<pb::WatchRequest>,
     pub(crate) responses: WatchResponses,
 }
 
@@ -85,14 +85,26 @@ impl Watches {
     }
 
     pub(crate) async fn open_with(client: &Client, metadata: MetadataMap, keys: &[&'static str]) -> Result<Self> {
-        let (requests, mut responses) = client.watch_stream_with(metadata);
+        let (requests, responses) = client.watch_stream_with(metadata);
+        let mut watches = Self { requests, responses };
         for key in keys {
-            let create = pb::WatchCreateRequest { key: (*key).into(), ..Default::default() };
-            requests.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await?;
-            let created = in_time("the creation", responses.message()).await??.context("the stream ended")?;
-            ensure!(created.created && !created.canceled, "{created:?}");
+            watches.add(key).await?;
         }
-        Ok(Self { _requests: requests, responses })
+        Ok(watches)
+    }
+
+    async fn open_as_go(address: SocketAddr, mut metadata: MetadataMap, key: &'static str) -> Result<Self> {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))?.user_agent("grpc-go/1.80.0")?;
+        metadata.insert("client-api-version", "3.7".parse()?);
+        Self::open_with(&Client::from_channel(endpoint.connect().await?), metadata, &[key]).await
+    }
+
+    async fn add(&mut self, key: &'static str) -> Result<()> {
+        let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
+        self.requests.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await?;
+        let created = self.next().await?;
+        ensure!(created.created && !created.canceled, "{created:?}");
+        Ok(())
     }
 
     async fn next(&mut self) -> Result<pb::WatchResponse> {
@@ -296,6 +308,8 @@ async fn neither_an_expired_token_nor_another_users_change_ends_a_stream() -> Re
         member.add_user("app").await?;
         let mut client = log_in(member.server.client, "app").await?;
         let mut watches = Watches::open(&client, &["a/key"]).await?;
+        let mut unused = Watches::open(&client, &[]).await?;
+        ensure!(unused.add("forbidden").await.is_err());
         let mut renewals = Renewals::open(&mut client).await?;
 
         delay(Duration::from_secs(7), "any use would extend a simple token").await;
@@ -307,6 +321,14 @@ async fn neither_an_expired_token_nor_another_users_change_ends_a_stream() -> Re
         member.root.admin().revoke_permission("app", Keys::prefix("b/")).await?;
 
         member.root.put("a/key", "visible").await?;
+        watches.expect_value("visible").await?;
+
+        // A new watch depends on the user's present permissions.
+        for stream in [&mut watches, &mut unused] {
+            stream.add("a/new").await?;
+            ensure!(stream.add("b/new").await.is_err_and(|error| error.to_string().contains("permission denied")));
+        }
+        member.root.put("a/new", "visible").await?;
         watches.expect_value("visible").await?;
         renewals.renew().await
     };
@@ -397,4 +419,27 @@ async fn a_zookeeper_login_ends_with_its_line_in_the_users_file() -> Result<()> 
         session.expect_closed().await?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn the_proxy_makes_etcds_client_log_in_again_for_a_new_watch() -> Result<()> {
+    let member = Member::start(&["--auth-token-ttl=3"]).await?;
+    let (_proxy, address) = member.start_proxy()?;
+    let (mut of_go, mut of_other) = eventually("two streams", async || {
+        let mut client = Client::connect(&format!("http://{address}")).await?;
+        let login = pb::AuthenticateRequest { name: "root".into(), password: "pw".into() };
+        let mut metadata = MetadataMap::new();
+        metadata.insert("token", client.auth.authenticate(login).await?.into_inner().token.parse()?);
+        let of_other = Watches::open_with(&client, metadata.clone(), &["key"]).await?;
+        Ok((Watches::open_as_go(address, metadata, "key").await?, of_other))
+    })
+    .await?;
+
+    delay(Duration::from_secs(5), "any use would extend a simple token").await;
+    let ended = of_go.add("other").await.expect_err("the token has expired");
+    ensure!(ended.downcast_ref::<Status>().is_some_and(|status| status.code() == Code::Unavailable), "{ended}");
+    // Another client may be unable to log in again, so it keeps its stream.
+    ensure!(of_other.add("other").await.is_err_and(|error| error.to_string().contains("invalid auth token")));
+    member.root.put("key", "visible").await?;
+    of_other.expect_value("visible").await
 }

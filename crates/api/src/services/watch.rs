@@ -46,6 +46,11 @@ const MAX_RANGES: usize = 1_000;
 /// at an old revision, which may be compacted by then.
 const CONSOLE_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Ends a stream of etcd's Go client instead of refusing a watcher. That client adds all watches to one stream, and a
+/// refusal is final. After this error, it resumes them on a new stream with its present token.
+const TOKEN_OUTDATED: Status =
+    Status::new(Code::Unavailable, "conclave: the token of this stream opens no new watch; open another stream");
+
 /// A stream registered with the hub. Dropping it deregisters it.
 pub(crate) struct Stream<'a> {
     inbox: &'a Inbox,
@@ -198,15 +203,21 @@ async fn handle_request(
     stream: &Stream<'_>,
     access: &mut Access<'_>,
     request: WatchCommand,
-) -> Result<(), Error> {
+) -> Result<(), Status> {
     let id = stream.id;
-    match request {
+    let sent = match request {
         WatchCommand::Create { watch, extra_ranges, keys_only } => {
             let first = WatchRange { key: watch.key.clone(), range_end: watch.range_end.clone() };
             let ranges: Vec<_> = [first].into_iter().chain(extra_ranges).collect();
-            let caller = match permit(api, metadata, watch.start_revision, &ranges).await {
+            let may_have_newer_token = metadata.is_from_etcd_go_client && metadata.bound_user().is_some();
+            // Boxed, so that an idle stream keeps no memory for a copy of its metadata.
+            let permitted = Box::pin(permit(api, access, watch.start_revision, &ranges)).await;
+            let caller = match permitted {
                 Ok(caller) => caller,
-                Err(reason) => return stream.send(Input::Reject { stream: id, reason }),
+                Err(reason) if may_have_newer_token && reason == cancel_reason(Error::InvalidAuthToken) => {
+                    return Err(TOKEN_OUTDATED);
+                }
+                Err(reason) => return Ok(stream.send(Input::Reject { stream: id, reason })?),
             };
 
             access.admit(stream, caller)?;
@@ -225,13 +236,14 @@ async fn handle_request(
         WatchCommand::Cancel(watch_id) => stream.send(Input::Cancel { stream: id, watch_id }),
         WatchCommand::Progress => stream.send(Input::Progress { stream: id }),
         WatchCommand::Nothing => Ok(()),
-    }
+    };
+    Ok(sent?)
 }
 
 /// Returns the caller, or the reason to reject a watch. Ranges are authorized as the client sent them.
 async fn permit(
     api: &Api,
-    metadata: &Metadata,
+    access: &Access<'_>,
     start_revision: i64,
     ranges: &[WatchRange],
 ) -> Result<Option<Caller>, String> {
@@ -243,10 +255,11 @@ async fn permit(
         return Err(format!("conclave: a watcher has {} ranges; the limit is {MAX_RANGES}", ranges.len()));
     }
 
+    let credentials = access.credentials();
     let mut caller = None;
     for range in ranges {
         let request = Request::Range { key: start_key(&range.key), range_end: &range.range_end };
-        caller = api.permit(metadata, &request).await.map_err(cancel_reason)?;
+        caller = api.permit(&credentials, &request).await.map_err(cancel_reason)?;
     }
     Ok(caller)
 }

@@ -15,6 +15,7 @@ use conclave_wire::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, metadata::MetadataMap, transport::Endpoint};
 
 use super::{HOUR, INVALID_TOKEN, SUBJECT, as_root, start, unbind, until_refused, with_token};
 use crate::proxies;
@@ -29,7 +30,18 @@ struct Watches {
 
 impl Watches {
     async fn open(client: &Client, token: &str, key: &'static str) -> Result<Self> {
-        let (requests, responses) = client.watch_stream_with(with_token(token, ())?.metadata().clone());
+        Self::open_with(client, with_token(token, ())?.metadata().clone(), key).await
+    }
+
+    async fn open_as_go(url: &str, token: &str, key: &'static str) -> Result<Self> {
+        let channel = Endpoint::from_shared(url.to_owned())?.user_agent("grpc-go/1.80.0")?.connect().await?;
+        let mut metadata = with_token(token, ())?.metadata().clone();
+        metadata.insert("client-api-version", "3.7".parse()?);
+        Self::open_with(&Client::from_channel(channel), metadata, key).await
+    }
+
+    async fn open_with(client: &Client, metadata: MetadataMap, key: &'static str) -> Result<Self> {
+        let (requests, responses) = client.watch_stream_with(metadata);
         let mut watches = Self { requests, responses };
         watches.add(key).await?;
         Ok(watches)
@@ -48,7 +60,7 @@ impl Watches {
     }
 }
 
-async fn assert_ends<T: Debug>(message: impl Future<Output = Result<T, tonic::Status>>) -> Result<()> {
+async fn assert_ends<T: Debug>(message: impl Future<Output = Result<T, Status>>) -> Result<()> {
     let outcome = in_time("end of the stream", message).await?;
     ensure!(outcome.as_ref().is_err_and(|status| status.message() == INVALID_TOKEN), "{outcome:?}");
     Ok(())
@@ -65,7 +77,8 @@ async fn sessions_and_watches_outlive_their_token_but_not_their_binding() -> Res
     let client = Options::new(cluster.urls()).token(&token).connect().await?;
     let session = Session::begin(&client, SessionOptions::default()).await?;
     let first_lock = session.mutex("web/locks/first").lock().await?;
-    let mut busy = Watches::open(&stubs, &token, "web/idle").await?;
+    let mut busy = Watches::open(&stubs, &token, "web/busy").await?;
+    let mut of_go = Watches::open_as_go(&cluster.urls()[0], &token, "web/idle").await?;
     let mut idle = Watches::open(&stubs, &token, "web/idle").await?;
     let observe = with_token(&token, LeaderRequest { name: "web/locks/first".into() })?;
     let mut leaders = stubs.election.observe(observe).await?.into_inner();
@@ -76,7 +89,11 @@ async fn sessions_and_watches_outlive_their_token_but_not_their_binding() -> Res
     until_refused(&cluster, &token, "has expired").await?;
     let second_lock = in_time("lock", session.mutex("web/locks/second").lock()).await??;
     ensure!(first_lock.is_protected() && second_lock.is_protected());
-    busy.add("web/busy").await?;
+
+    // An expired token opens no new watch. etcd's Go client is told to resume its watches with its present token.
+    ensure!(busy.add("web/new").await.is_err_and(|error| error.to_string().contains(INVALID_TOKEN)));
+    let ended = of_go.add("web/new").await.expect_err("the token has expired");
+    ensure!(ended.downcast_ref::<Status>().is_some_and(|status| status.code() == Code::Unavailable), "{ended}");
     root.put("web/busy", "visible").await?;
     assert_eq!(busy.next().await?.events.len(), 1);
 

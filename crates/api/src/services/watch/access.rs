@@ -10,11 +10,12 @@
 //! - Every watcher is either within `readable`, or will be canceled by a restriction that is on its way.
 //! - A watcher that has lost a response gets nothing more but its cancellation, so its client sees no gap.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{borrow::Cow, cell::OnceCell, collections::BTreeSet, sync::Arc};
 
 use conclave_state::{
     auth::PermittedRanges,
     error::Error,
+    state::{self, Request},
     watch::{Frame, Input},
 };
 use conclave_wire::{conclave::raft::v1::Caller, etcdserverpb::WatchResponse};
@@ -39,6 +40,8 @@ pub(super) struct Access<'a> {
     /// The status at the last check.
     seen: AuthStatus,
     admission: Admission,
+    /// The user whose credentials were valid when the stream opened.
+    opener: Option<Caller>,
     /// The ranges that the user could read at the last check. `None` without a user.
     readable: Option<Arc<PermittedRanges>>,
     screen: Screen,
@@ -48,7 +51,27 @@ impl<'a> Access<'a> {
     pub(super) fn new(api: &'a Api, metadata: &'a Metadata) -> Self {
         let seen = api.auth_changes.status();
         let admission = if seen.stored.enabled { Admission::Pending } else { Admission::WithoutAuth };
-        Self { api, metadata, seen, admission, readable: None, screen: Screen::default() }
+        let opener = if seen.stored.enabled { valid_caller(api, metadata) } else { None };
+        Self { api, metadata, seen, admission, opener, readable: None, screen: Screen::default() }
+    }
+
+    /// Returns the credentials by which a new watcher is permitted.
+    ///
+    /// Clients cannot renew the token of a stream, so the stream's user counts, for as long as it keeps its password.
+    /// An issuer's token is verified again instead, because its expiry is its only revocation.
+    pub(super) fn credentials(&self) -> Cow<'a, Metadata> {
+        if self.metadata.bound_user().is_some() {
+            return Cow::Owned(Metadata { credential: OnceCell::new(), ..self.metadata.clone() });
+        }
+
+        let caller = match &self.admission {
+            Admission::As(caller) => Some(caller),
+            Admission::Pending => self.opener.as_ref(),
+            Admission::WithoutAuth => None,
+        };
+        let Some(caller) = caller else { return Cow::Borrowed(self.metadata) };
+        self.api.extend_token(self.metadata);
+        Cow::Owned(Metadata { caller: Some(caller.clone()), ..self.metadata.clone() })
     }
 
     /// Completes when [`Self::follow_changes`] has work to do.
@@ -105,6 +128,14 @@ impl<'a> Access<'a> {
         self.screen.unconfirmed += 1;
         stream.send(Input::Restrict { stream: stream.id, readable, reason: cancel_reason(Error::PermissionDenied) })
     }
+}
+
+fn valid_caller(api: &Api, metadata: &Metadata) -> Option<Caller> {
+    // The stream has identified its client already. A second attempt would count a bad token twice.
+    metadata.credential.get()?;
+    let view = api.handle.read_view();
+    let caller = api.caller(&view, metadata).ok().flatten()?;
+    state::authorize(&view.view, Some(&caller), &Request::AnyUser).is_ok().then_some(caller)
 }
 
 #[derive(Default)]
