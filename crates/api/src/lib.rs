@@ -71,7 +71,8 @@ use self::{
 
 pub use admission::{
     Admission, Admitted, Completed, Cost, Credentials, Gate, JsonReply, KeyChange, KeyFeed, Operation, OperationKind,
-    Outcome, Principal, Protocol, ReadMeter, Sender,
+    Outcome, Principal, Protocol, ReadMeter, Refusal, RefusalCause, RefusalLogLimit, Refusals, Registration,
+    RegistrationKind, Sender,
 };
 pub use call::{Call, ReceivedAt, check_headers, is_grpc, is_watch, within};
 pub use conclave_diagnosis::ProbeError;

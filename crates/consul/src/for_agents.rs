@@ -11,11 +11,14 @@ use serde_json::{Map, Value, json};
 use crate::{
     IdScope, Options,
     caller::Caller,
-    catalog_entry::Registration,
+    catalog_entry,
     fields::Fields,
+    refusals,
     registration::{self, AgentCheck},
-    reply, session,
+    reply, route, session,
 };
+
+pub use conclave_api::{Refusal, RefusalCause, RefusalLogLimit, Registration, RegistrationKind};
 
 pub use crate::json::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 
@@ -23,6 +26,8 @@ pub use crate::json::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 pub const NODE_HEADER: &str = "x-conclave-node";
 /// In the replies of `status/`, the member's DNS port, or 0 if it has none.
 pub const DNS_PORT_HEADER: &str = "x-conclave-dns-port";
+/// Marks an error of a member that cannot serve now. Status 500 alone may also report a limit or invalid input.
+pub const OUTAGE_HEADER: &str = "x-conclave-outage";
 
 /// The response to `/`. As in Consul, every method gets it: HAProxy's default probe is `OPTIONS /`.
 #[must_use]
@@ -63,7 +68,7 @@ pub fn validate_service(body: &Value) -> Result<(), String> {
 /// Returns the text with which a member would reject a node with this metadata.
 pub fn validate_node_meta(meta: &Map<String, Value>) -> Result<(), String> {
     let body = json!({ "Node": "localhost", "Address": "localhost", "NodeMeta": meta }).to_string();
-    Registration::parse(body.as_bytes(), /* datacenter */ "").map(drop).map_err(|error| error.text)
+    catalog_entry::Registration::parse(body.as_bytes(), /* datacenter */ "").map(drop).map_err(|error| error.text)
 }
 
 /// Whether this body of `session/create` asks for a session that only the failure of `own_node` would end.
@@ -72,4 +77,10 @@ pub fn session_relies_on_node(body: &[u8], own_node: &str) -> bool {
     session::settings::parse(body, own_node).is_ok_and(|(session, ttl)| {
         ttl.is_zero() && session.node.eq_ignore_ascii_case(own_node) && session::checks::are_only_liveness(&session)
     })
+}
+
+/// Returns the registration that a request makes, if any. Its node is empty unless the body names one.
+#[must_use]
+pub fn registration_in(method: &Method, path: &str, body: &[u8]) -> Option<Registration> {
+    refusals::registration_in(route::find(method, path).ok()?.route, body)
 }

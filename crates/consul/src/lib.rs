@@ -6,8 +6,8 @@
 //!
 //! # Invariants
 //!
-//! - Services are read from the catalog, and written by calls of the `Registry` service. Only `agent/alive` has no
-//!   user, and it can only renew a passing liveness check.
+//! - Services are read from the catalog, and written by calls of the `Registry` service. Only `agent/alive` writes
+//!   without a user, and it can only renew a passing liveness check.
 //! - A route, field or parameter that would change the result but is not implemented is rejected by name.
 //! - A failure is an error status, never an empty list, so clients keep their last targets. As in Consul, a missing
 //!   permission is no failure: lists omit what the caller may not read.
@@ -34,6 +34,7 @@ mod metrics;
 mod params;
 mod raw_targets;
 mod redirect;
+mod refusals;
 mod registration;
 mod reply;
 mod reply_filter;
@@ -147,6 +148,9 @@ impl Frontend {
         let backlog = parts.extensions.get::<Backlog>().cloned().unwrap_or_default();
         let (pattern, reply) = match route::find(&parts.method, parts.uri.path()) {
             Err(_) if parts.uri.path() == "/" => (OTHER_ROUTE, self.answer_probe(&parts.method)),
+            Ok(found) if refusals::is_tracked(found.route) => {
+                (found.pattern, Box::pin(self.serve_tracked(found, parts, body, &backlog)).await)
+            }
             Ok(found) => (found.pattern, self.serve(found, parts, body, &backlog).await),
             Err(error) => (OTHER_ROUTE, Err(error)),
         };
@@ -242,6 +246,8 @@ impl Consul {
                 let (secret, _charge) = read_body().await?;
                 Box::pin(self.renew_liveness(caller().node_name, secret)).await
             }
+            // `serve_tracked` records the body.
+            Route::AgentRefusal => read_body().await.map(|_| Response::default()),
             Route::Write(route) => {
                 let (body, _charge) = read_body().await?;
                 let writer = write::Writer { consul: self, principal, caller: caller() };

@@ -1,9 +1,11 @@
 //! HTTP responses and errors.
 
 use bytes::Bytes;
-use conclave_api::Status;
+use conclave_api::{RefusalCause, Status};
 use conclave_state::error::{Code, Error as StoreError};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+
+use crate::for_agents::OUTAGE_HEADER;
 
 pub(crate) type Reply = Result<Response<Bytes>, Error>;
 
@@ -19,11 +21,13 @@ pub(crate) struct Error {
     pub(crate) status: StatusCode,
     pub(crate) text: String,
     is_overload: bool,
+    /// The member could not serve the request.
+    is_outage: bool,
 }
 
 impl Error {
     pub(crate) fn new(status: StatusCode, text: impl Into<String>) -> Self {
-        Self { status, text: text.into(), is_overload: false }
+        Self { status, text: text.into(), is_overload: false, is_outage: false }
     }
 
     pub(crate) fn invalid(text: impl Into<String>) -> Self {
@@ -65,9 +69,23 @@ impl Error {
         }
     }
 
+    pub(crate) fn cause(&self) -> RefusalCause {
+        match self.code() {
+            Code::Unknown if !self.is_outage => RefusalCause::Other,
+            code => code.into(),
+        }
+    }
+
+    fn outage(text: impl Into<String>) -> Self {
+        Self { is_outage: true, ..Self::internal(text) }
+    }
+
     pub(crate) fn into_response(self) -> Response<Bytes> {
         let mut response = text(self.text);
         *response.status_mut() = self.status;
+        if self.is_outage {
+            response.headers_mut().insert(OUTAGE_HEADER, HeaderValue::from_static("true"));
+        }
         response
     }
 }
@@ -86,9 +104,9 @@ impl From<Status> for Error {
             _ if text == StoreError::RequestTooManyRequests.text() => return Self::overloaded(text),
             // After a timeout the outcome is unknown, so the cause stays in the text.
             _ if LEADERLESS.iter().any(|error| text.starts_with(error.text())) => {
-                return Self::internal(format!("No cluster leader answered: {text}"));
+                return Self::outage(format!("No cluster leader answered: {text}"));
             }
-            _ => StatusCode::INTERNAL_SERVER_ERROR,
+            _ => return Self::outage(text),
         };
         Self::new(status, text)
     }

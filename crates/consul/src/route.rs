@@ -26,6 +26,8 @@ pub(crate) enum Route {
     Store(StoreRoute),
     /// A heartbeat that carries its own proof instead of a token.
     Alive,
+    /// An agent's report of a registration that it has refused. The cause may be that it has no valid token.
+    AgentRefusal,
 }
 
 impl Route {
@@ -43,7 +45,7 @@ impl Route {
     /// Classifies the route for admission. A *sign of life* is a request that keeps a lease, session or check alive.
     pub(crate) fn kind(self) -> OperationKind {
         match self {
-            Self::Status(_) | Self::Alive => OperationKind::Public,
+            Self::Status(_) | Self::Alive | Self::AgentRefusal => OperationKind::Public,
             Self::Service(_) | Self::List(_) | Self::Members(_) | Self::Agent(_) => OperationKind::Read,
             Self::Write(WriteRoute::SetCheck(_) | WriteRoute::UpdateCheck) => OperationKind::SignOfLife,
             Self::Write(_) => OperationKind::Write,
@@ -54,7 +56,7 @@ impl Route {
     pub(crate) fn method(self) -> Method {
         match self {
             Self::Store(route) => route.method(),
-            Self::Write(_) | Self::Alive => Method::PUT,
+            Self::Write(_) | Self::Alive | Self::AgentRefusal => Method::PUT,
             _ => Method::GET,
         }
     }
@@ -98,6 +100,7 @@ pub(crate) const ROUTES: &[(&str, Route)] = &[
     ("agent/check/update/", Route::Write(WriteRoute::UpdateCheck)),
     ("agent/force-leave/", Route::Write(WriteRoute::ForceLeave)),
     ("agent/alive", Route::Alive),
+    ("agent/refusal", Route::AgentRefusal),
     ("agent/self", Route::Members(MembersRoute::Identity)),
     ("agent/members", Route::Members(MembersRoute::List)),
     ("operator/raft/configuration", Route::Members(MembersRoute::Raft)),

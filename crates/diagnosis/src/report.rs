@@ -5,7 +5,10 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use conclave_wire::{conclave::admin::v1::AnonymousAccess, etcdserverpb as pb};
+use conclave_wire::{
+    conclave::admin::v1::{AnonymousAccess, BlockedLocks, RefusedRegistrations},
+    etcdserverpb as pb,
+};
 use serde::Serialize;
 
 use crate::{Page, Tally};
@@ -95,6 +98,8 @@ pub struct MemberReport {
     pub release: Option<String>,
     /// How it serves calls without credentials, if that is known.
     pub anonymous_access: Option<AnonymousAccess>,
+    /// Only root learns of them.
+    pub refused_registrations: Option<RefusedRegistrations>,
 }
 
 /// The results of the checks that go beyond each member's status, such as sampling keys. A field is empty if its check
@@ -112,6 +117,7 @@ pub struct DeepInspection {
     pub keys: Option<Keys>,
     /// The changes to keys that a short watch saw.
     pub changes: Option<Tally>,
+    pub blocked_locks: Option<BlockedLocks>,
     /// Checks that could not run, with the reason.
     pub unseen: Vec<String>,
 }
@@ -194,6 +200,7 @@ impl MemberReport {
             is_draining: false,
             release: None,
             anonymous_access: None,
+            refused_registrations: None,
         }
     }
 

@@ -17,7 +17,7 @@ use conclave_state::members::Member;
 use conclave_storage::types::{ClusterId, LeaseId, MemberId, Revision};
 use conclave_timeline::Story;
 use conclave_wire::conclave::admin::v1::{LockClient, LockClients, MemberSample, TimelineRequest};
-use http::{Response, StatusCode};
+use http::{HeaderMap, Response, StatusCode};
 use prost::Message;
 
 use super::{Shared, leave, metrics, not_found, plain, reply, timeline};
@@ -30,8 +30,14 @@ pub(super) fn query_for(cluster: ClusterId, member: MemberId) -> String {
     format!("cluster={:x}&member={:x}", cluster.0, member.0)
 }
 
-pub(super) fn serve(handle: &Handle, shared: &Shared, query: &str) -> Response<Bytes> {
-    respond(handle, shared, query, || local_sample(handle, shared))
+pub(super) async fn serve(handle: &Handle, shared: &Shared, headers: &HeaderMap, query: &str) -> Response<Bytes> {
+    // Refusals name services and their addresses. While authentication is off, any caller gets the rest of this page.
+    let may_see_refusals = !shared.admission.refusals.is_empty() && shared.peer_pages.is_from_member(headers).await;
+    respond(handle, shared, query, || {
+        let mut sample = local_sample(handle, shared);
+        sample.refused_registrations.take_if(|known| !may_see_refusals && !known.refused.is_empty());
+        sample
+    })
 }
 
 /// Describes this member's clients that use the given lock keys.
@@ -75,7 +81,7 @@ fn local_sample(handle: &Handle, shared: &Shared) -> MemberSample {
         due_index: handle.due_index().0,
         draining: handle.is_draining(),
         anonymous_access: shared.admission.anonymous_access(&handle.read_view()),
-        refused_registrations: None,
+        refused_registrations: Some(shared.admission.refusals.report(shared.registry.catalog().ok())),
     }
 }
 

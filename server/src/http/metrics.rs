@@ -155,7 +155,8 @@ fn settings(text: &mut Text, handle: &Handle, shared: &Shared) {
     let help = "1 if authentication is on, but the peer port admits any caller until the upgrade is finalized.";
     gauge("conclave_peer_port_unguarded", help, store.is_auth_enabled && !is_protected);
 
-    let lacks_user = match &shared.registry.options().anonymous_user {
+    let anonymous_user = &shared.registry.options().anonymous_user;
+    let lacks_user = match anonymous_user {
         Some(user) => auth::user(&store.view, user).is_none(),
         None => shared.front_ends.dns.is_some(),
     };
@@ -165,6 +166,13 @@ fn settings(text: &mut Text, handle: &Handle, shared: &Shared) {
 
     let help = "1 if this member compacts history by itself, after a retention or near the quota.";
     gauge("conclave_auto_compaction_enabled", help, shared.compacts_history);
+
+    let help = "1 if this member would lack an anonymous user with authentication on, by cause: \
+                --registry-anonymous-user is unset although it serves DNS, or names a nonexistent user.";
+    text.family("conclave_anonymous_user_problem", Kind::Gauge, help);
+    for (cause, applies) in [("unset", anonymous_user.is_none()), ("nonexistent", anonymous_user.is_some())] {
+        text.sample(&[("cause", cause)], u64::from(lacks_user && applies));
+    }
 }
 
 fn integrity(text: &mut Text, handle: &Handle) {

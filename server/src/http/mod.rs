@@ -204,7 +204,9 @@ impl Http {
             pages::Kind::Variables => self.variables(),
             pages::Kind::Health => self.health(query).await,
             pages::Kind::HashKv => self.hash_kv(query).await,
-            pages::Kind::MemberStatus => member_status::serve(&self.handle, &self.shared, query),
+            pages::Kind::MemberStatus => {
+                Box::pin(member_status::serve(&self.handle, &self.shared, &parts.headers, query)).await
+            }
             pages::Kind::LockClients => member_status::serve_lock_clients(&self.handle, &self.shared, query),
             pages::Kind::Leave => Box::pin(leave::serve(&self.handle, &self.shared, &parts.headers, query)).await,
             pages::Kind::Timeline => Box::pin(timeline::serve(&self.handle, &self.shared, &parts.headers, query)).await,

@@ -47,7 +47,7 @@ pub(crate) const NO_LEADER: &str = "No cluster leader";
 /// The start of the error for a wrong password or token, as opposed to a missing permission.
 const BAD_CREDENTIALS: &str = "Permission denied: ACL not found";
 
-fn says_no_leader(body: &[u8]) -> bool {
+pub(crate) fn says_no_leader(body: &[u8]) -> bool {
     body.starts_with(NO_LEADER.as_bytes())
 }
 

@@ -14,9 +14,12 @@ use std::{convert::Infallible, io, rc::Rc, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use conclave_consul::{EncodedTargets, for_agents::root_page};
+use conclave_consul::{
+    EncodedTargets,
+    for_agents::{Registration, registration_in, root_page},
+};
 use conclave_net::sites::SitePolicy;
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request::Parts};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -33,7 +36,7 @@ use crate::{
     ApiError,
     api::{NO_LEADER, Request},
     log::warn,
-    machine::{Machine, Token},
+    machine::{Machine, Token, refusal_of},
 };
 use access::{ConnectionCounts, Peer};
 
@@ -142,7 +145,37 @@ async fn answer(machine: Rc<Machine>, peer: Peer, request: http::Request<Incomin
     let (parts, body) = request.into_parts();
     let timed_out =
         |_| Refusal(StatusCode::REQUEST_TIMEOUT, format!("the request body took more than {BODY_TIMEOUT:?}"));
-    let body = timeout(BODY_TIMEOUT, read_body(body)).await.map_err(timed_out)??;
+    let body = timeout(BODY_TIMEOUT, read_body(body)).await.map_err(timed_out).flatten();
+
+    let plain_path = format!("/{}", parts.uri.path().trim_start_matches('/'));
+    let registration = registration_in(&parts.method, &plain_path, body.as_deref().unwrap_or_default());
+    let reply = match body {
+        Ok(body) => route(Rc::clone(&machine), peer, parts, body).await,
+        Err(refusal) => Err(refusal),
+    };
+    if let Some(registration) = registration {
+        track_refusal(&machine, registration, &reply);
+    }
+    reply
+}
+
+fn track_refusal(machine: &Machine, registration: Registration, reply: &Reply) {
+    match reply {
+        Ok(response) if response.status().is_success() => machine.refusals.forget(registration),
+        // A member has recorded its own refusal.
+        Ok(response) => {
+            let reason = String::from_utf8_lossy(response.body());
+            machine.refusals.log(&refusal_of(registration, response.status().as_u16(), &reason));
+        }
+        Err(Refusal(status, reason)) => {
+            let refusal = refusal_of(registration, status.as_u16(), reason);
+            machine.refusals.log(&refusal);
+            machine.refusals.report(refusal);
+        }
+    }
+}
+
+async fn route(machine: Rc<Machine>, peer: Peer, parts: Parts, body: Bytes) -> Reply {
     SitePolicy::default().check(&parts).map_err(|refusal| Refusal(refusal.status(), refusal.to_string()))?;
 
     if parts.uri.path() == "/" {

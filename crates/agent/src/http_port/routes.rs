@@ -1,7 +1,8 @@
 //! The routes whose effect the agent must remember, or whose reply it completes.
 //!
 //! A member decides about each request first. If none can, a deregistration, a report or a repeated registration still
-//! counts when it has the token of the registration, and reaches the cluster in a later round.
+//! counts when it has the token of the registration, and reaches the cluster in a later round. Any other registration
+//! waits for a member's decision (`machine::waiting`).
 
 use std::{
     rc::Rc,
@@ -9,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use conclave_consul::for_agents::NODE_MAINTENANCE;
+use conclave_consul::for_agents::{NODE_MAINTENANCE, OUTAGE_HEADER};
 use conclave_net::value::boolean;
 use conclave_registry::{Health, liveness};
 use http::{Method, Response, StatusCode};
@@ -20,9 +21,9 @@ use tokio::{task::spawn_local, time::timeout};
 use super::{Refusal, Reply};
 use crate::{
     Definition, Kind,
-    api::Request,
+    api::{NO_LEADER, Request, says_no_leader},
     definitions::normalized_fields,
-    machine::{Key, Machine, Maintenance, NO_LIVENESS, Report, Services, Token, maintenance_id},
+    machine::{Key, Machine, Maintenance, NO_LIVENESS, Report, Services, Token, Waiting, maintenance_id},
     spec::{Runnable, Spec, SpecError, is_script},
     text,
 };
@@ -158,7 +159,10 @@ impl Call {
             return Err(Refusal(StatusCode::FORBIDDEN, reason));
         }
 
-        let reply = if self.machine.would_outlive_machine(&spec) {
+        let replaces_checks =
+            self.request.parameter("replace-existing-checks").is_some_and(|value| boolean(&value) != Some(false));
+        let lacks_node = self.machine.would_outlive_machine(&spec);
+        let reply = if lacks_node {
             Err(Refusal::internal(NO_LIVENESS))
         } else {
             self.send(Request { body: spec.first_body().to_string().into(), ..self.request.clone() }).await
@@ -168,13 +172,31 @@ impl Call {
         } else if is_undecided(&reply) && self.machine.was_accepted(&spec, &self.token) {
             self.machine.round_due.notify_one();
             None
+        } else if self.must_wait(&spec, &reply) && !(lacks_node && self.machine.is_node_refused()) {
+            return self.wait_for_member(spec, replaces_checks);
         } else {
             return reply;
         };
 
-        let replaces_checks =
-            self.request.parameter("replace-existing-checks").is_some_and(|value| boolean(&value) != Some(false));
+        self.machine.remove_superseded(&spec, &self.token);
         self.machine.adopt(spec, self.token.clone(), replaces_checks, services.as_ref());
+        Ok(Response::default())
+    }
+
+    /// Whether no member could decide about a registration.
+    fn must_wait(&self, spec: &Spec, reply: &Reply) -> bool {
+        let Ok(response) = reply else { return true };
+        // A member of 0.7 sends no such header.
+        let is_outage = response.headers().contains_key(OUTAGE_HEADER) || says_no_leader(response.body());
+        // The cluster is back, but no round has sent the check's service yet.
+        let is_early = response.status() == StatusCode::NOT_FOUND && self.machine.has_waiting_owner(spec, &self.token);
+        is_outage || is_early
+    }
+
+    fn wait_for_member(&self, spec: Spec, replaces_checks: bool) -> Reply {
+        let waiting = Waiting::new(spec, self.token.clone(), replaces_checks, Some(Instant::now()));
+        let added = self.machine.add_waiting(waiting);
+        added.map_err(|reason| Refusal::internal(format!("{NO_LEADER} answered, and {reason}")))?;
         Ok(Response::default())
     }
 
@@ -193,6 +215,11 @@ impl Call {
     }
 
     async fn deregister(&self, key: &Key) -> Reply {
+        let was_waiting = self.machine.remove_waiting(key, &self.token);
+        if was_waiting {
+            self.machine.save().await.map_err(Refusal::internal)?;
+        }
+
         let reply = self.forward().await;
         let (kind, id) = key;
         let (own, others): (Vec<_>, Vec<_>) =
@@ -205,6 +232,8 @@ impl Call {
                 }
             }
             self.machine.mark_deregistered(key);
+        } else if was_waiting && own.is_empty() {
+            return Ok(Response::default());
         } else if own.is_empty() || !others.is_empty() || !is_undecided(&reply) {
             return reply;
         }

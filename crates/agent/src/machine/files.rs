@@ -92,6 +92,10 @@ impl Machine {
     pub(super) fn load(&self, files: Definitions) -> Result<(), Error> {
         let (specs, mistakes) = self.options.parse(&files)?;
         mistakes.reasons.iter().for_each(warn);
+        for invalid in mistakes.keys.iter().filter_map(|key| files.entries.get(key)) {
+            let reasons = mistakes.reasons.iter().filter(|reason| reason.starts_with(&invalid.label()));
+            reasons.for_each(|reason| self.refusals.report(invalid.refusal(reason)));
+        }
         for spec in specs {
             self.insert(&self.start_file_entry(spec));
         }

@@ -2,7 +2,7 @@
 //!
 //! The machine's *entries* come from its `files` and, in an agent, from `programs`. Each `round` makes the cluster agree
 //! with them. `node` registers the machine itself, `heartbeat` shows that it is alive, and `departure` removes it.
-//! `saved` carries the entries over a restart.
+//! `saved` carries the entries over a restart. During an outage, programs' new definitions are kept in `waiting`.
 //!
 //! # Invariants
 //!
@@ -21,9 +21,11 @@ mod lost_checks;
 mod node;
 mod programs;
 mod queries;
+mod refusals;
 mod registration;
 mod round;
 mod saved;
+mod waiting;
 
 use std::{
     cell::RefCell,
@@ -52,9 +54,11 @@ pub use link::{Link, TokenFiles};
 pub(crate) use listing::Services;
 pub use node::host_name;
 pub(crate) use queries::LocalHealth;
+pub(crate) use refusals::refusal_of;
 pub(crate) use saved::Maintenance;
 pub use saved::default_data_dir;
-use saved::{Identity, Registration, Saved};
+use saved::{Identity, Registration, Saved, WaitingRegistration};
+pub(crate) use waiting::Waiting;
 
 use crate::{
     Definition, Definitions, Error, Kind,
@@ -107,6 +111,9 @@ pub struct Machine {
     reloading: Mutex<()>,
     /// The definitions that programs have deregistered, the latest first.
     deregistered: RefCell<VecDeque<(Definition, Token)>>,
+    /// The definitions about which no member has decided yet, the oldest first.
+    waiting: RefCell<Vec<Waiting>>,
+    pub(crate) refusals: refusals::Refusals,
     /// The entries that the cluster may have from this machine. Those that are gone here stay until they are deregistered.
     known: RefCell<BTreeSet<Key>>,
     /// By the ID of the check that shows it.
@@ -136,6 +143,8 @@ impl Machine {
             lost_checks: RefCell::default(),
             reloading: Mutex::default(),
             deregistered: RefCell::default(),
+            waiting: RefCell::default(),
+            refusals: refusals::Refusals::default(),
             known: RefCell::default(),
             maintenance: RefCell::default(),
             turn: Mutex::default(),
@@ -179,6 +188,7 @@ impl Machine {
             () = stopping => {}
             () = reloads => {}
             () = self.repeat_rounds() => {}
+            () = self.report_refusals() => {}
             _ = join(self.stay_alive(), self.keep_former_name_alive()) => {}
             // The pause lets the reply to `consul leave` go out.
             () = self.has_left.notified() => tokio::time::sleep(MIN_INTERVAL).await,
@@ -208,13 +218,14 @@ impl Machine {
         self.lost_checks.borrow_mut().owners = saved.check_owners;
         self.maintenance.replace(saved.maintenance);
         self.node.identity.replace(self.link.node.as_ref().map(|name| Identity::for_node(name, saved.identity)));
-        for Registration { kind, body, token } in saved.from_programs {
-            let definition = Definition::from_request(kind, body)?;
-            let label = definition.label();
-            match Spec::parse(definition, Runnable::FOR_PROGRAMS) {
-                Ok(spec) => self.insert(&Entry::start(spec, token, &self.link)),
-                // A saved definition may predate a check that it fails.
-                Err(error) => warn(format_args!("dropping the saved {label}: {error}")),
+        for registration in saved.from_programs {
+            if let Some((spec, token)) = parse_saved(registration)? {
+                self.insert(&Entry::start(spec, token, &self.link));
+            }
+        }
+        for WaitingRegistration { registration, replaces_checks } in saved.waiting {
+            if let Some((spec, token)) = parse_saved(registration)? {
+                self.waiting.borrow_mut().push(Waiting::new(spec, token, replaces_checks, /* since */ None));
             }
         }
         Ok(())
@@ -228,7 +239,13 @@ impl Machine {
             checks.retain(|check| !is_script(check));
             Registration { kind: entry.spec.definition.kind, body: entry.spec.body_with(checks), token: entry.token() }
         };
+        let waiting = |Waiting { spec, token, replaces_checks, .. }: &Waiting| {
+            let Definition { kind, body, .. } = spec.definition.clone();
+            let registration = Registration { kind, body, token: token.clone() };
+            WaitingRegistration { registration, replaces_checks: *replaces_checks }
+        };
         let saved = Saved {
+            waiting: self.waiting.borrow().iter().map(waiting).collect(),
             known: self.known.borrow().clone(),
             check_owners: self.lost_checks.borrow().owners.clone(),
             identity: self.node.identity.borrow().clone(),
@@ -283,4 +300,12 @@ impl Machine {
             self.maintenance.borrow_mut().remove(&maintenance_id(id));
         }
     }
+}
+
+/// Returns `None` for a definition that predates a check which it fails.
+fn parse_saved(Registration { kind, body, token }: Registration) -> Result<Option<(Spec, Token)>, String> {
+    let definition = Definition::from_request(kind, body)?;
+    let label = definition.label();
+    let spec = Spec::parse(definition, Runnable::FOR_PROGRAMS);
+    Ok(spec.map_err(|error| warn(format_args!("dropping the saved {label}: {error}"))).ok().map(|spec| (spec, token)))
 }

@@ -43,6 +43,8 @@ pub(super) struct Node {
     pub(super) is_token_denied: Cell<bool>,
     /// Whether the members have refused both the token and the secret, so that the claim protects nothing.
     pub(super) has_claim_lapsed: Cell<bool>,
+    /// Whether the last member that answered has refused the node.
+    pub(super) is_refused: Cell<bool>,
     pub(super) is_leaving: Cell<bool>,
     /// Whether the cluster is known to have authentication. It is asked only if the files enable ACLs.
     cluster_checks_tokens: Cell<bool>,
@@ -70,6 +72,11 @@ impl Machine {
 
     pub(super) fn has_claimed_node(&self) -> bool {
         self.node.claimed.borrow().is_some() && !self.node.has_claim_lapsed.get()
+    }
+
+    /// Whether the members' refusal, and not an outage, keeps the node from being claimed.
+    pub(crate) fn is_node_refused(&self) -> bool {
+        self.node.is_refused.get() || self.node.is_token_denied.get() || self.node.has_claim_lapsed.get()
     }
 
     pub(crate) fn cluster_checks_tokens(&self) -> bool {

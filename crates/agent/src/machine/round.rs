@@ -41,9 +41,13 @@ impl Machine {
             Err(error @ ApiError::Refused { .. }) if !error.is_members_fault() => {
                 let refusal = format!("cannot register this machine's node: {error}");
                 self.node.warn_once(&refusal);
+                self.node.is_refused.set(true);
                 round.refusals.push(refusal);
             }
-            outcome => round.node = outcome?,
+            outcome => {
+                round.node = outcome?;
+                self.node.is_refused.set(false);
+            }
         }
         self.link.may_report.set(!self.is_name_taken());
         if self.is_name_taken() {
@@ -120,6 +124,10 @@ impl Round<'_> {
         warn_if_refused(machine.register_placeholders(&self.node).await, "the placeholder of an invalid check")?;
         let has_node_checks = self.synchronize_entries(Entry::is_node_check).await?;
         self.apply_edit().await?;
+        if !machine.waiting.borrow().is_empty() {
+            machine.register_waiting().await?;
+            self.listings.clear();
+        }
         machine.remove_dropped_services(&self.node).await?;
         self.synchronize_entries(|entry| !entry.is_node_check()).await?;
 
@@ -170,12 +178,15 @@ impl Round<'_> {
     /// Returns whether the cluster has accepted the entry.
     async fn synchronize(&mut self, entry: &Rc<Entry>) -> Result<bool, ApiError> {
         let label = entry.spec.definition.label();
-        let refusal = if self.machine.would_outlive_machine(&entry.spec) {
-            let refusal = format!("{label}: {NO_LIVENESS}");
-            warn(&refusal);
-            Some(refusal)
-        } else if let Some(check) = self.machine.missing_check(entry, &self.node) {
-            let refusal = format!("{label}: not registered until its check {check:?} is corrected or deleted");
+        let own_reason = if self.machine.would_outlive_machine(&entry.spec) {
+            Some(NO_LIVENESS.to_owned())
+        } else {
+            let missing = self.machine.missing_check(entry, &self.node);
+            missing.map(|check| format!("not registered until its check {check:?} is corrected or deleted"))
+        };
+        let refusal = if let Some(reason) = own_reason {
+            self.machine.refusals.report(entry.spec.definition.refusal(&reason));
+            let refusal = format!("{label}: {reason}");
             warn(&refusal);
             Some(refusal)
         } else {

@@ -25,6 +25,8 @@ pub(super) struct Saved {
     #[serde(default)]
     pub(super) check_owners: BTreeMap<String, String>,
     pub(super) from_programs: Vec<Registration>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) waiting: Vec<WaitingRegistration>,
     pub(super) maintenance: BTreeMap<String, Maintenance>,
     /// Absent in old files, which do not record the agent's node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -59,6 +61,13 @@ pub(super) struct Registration {
     pub(super) kind: Kind,
     pub(super) body: Value,
     pub(super) token: Token,
+}
+
+/// A program's registration that no member has accepted yet.
+#[derive(Serialize, Deserialize)]
+pub(super) struct WaitingRegistration {
+    pub(super) registration: Registration,
+    pub(super) replaces_checks: bool,
 }
 
 /// The request that started the maintenance of the node or of a service.

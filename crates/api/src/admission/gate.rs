@@ -9,6 +9,7 @@ use super::{
     credentials::Credentials,
     identity::Identities,
     principal::Principal,
+    refusals::{Refusal, Refusals},
     request::{Operation, OperationKind},
 };
 use crate::{Api, Status};
@@ -58,6 +59,16 @@ impl Gate {
     pub fn admit_anonymous(&self, origin: SocketAddr, operation: Operation<'_>) -> Result<Admitted, Status> {
         let credentials = Credentials { origin: Some(origin), ..Credentials::default() };
         Admitted::begin(&self.api, &self.identities, &credentials, operation).decide(self.identities.anonymous())
+    }
+
+    /// Logs a refused registration, and remembers it for `conclavectl doctor`. The request need not have been admitted.
+    pub fn record_refusal(&self, refusal: Refusal, origin: Option<SocketAddr>) {
+        self.api.record_refusal(refusal, origin);
+    }
+
+    #[must_use]
+    pub fn refusals(&self) -> &Refusals {
+        &self.api.admission.refusals
     }
 
     #[must_use]

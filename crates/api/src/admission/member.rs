@@ -18,6 +18,7 @@ use conclave_wire::conclave::admin::v1::AnonymousAccess;
 use super::{
     activity::Activity,
     counts::Counts,
+    refusals::Refusals,
     request::{Completed, Protocol, Sender},
 };
 use crate::policy::{anonymous::AnonymousUser, audit::Audit, user_rates::UserRateLimiter};
@@ -33,6 +34,7 @@ pub struct Admission {
     pub(crate) unread: AtomicUsize,
     pub(crate) activity: Activity,
     pub(crate) anonymous_user: Option<Arc<AnonymousUser>>,
+    pub refusals: Refusals,
 }
 
 /// Counts a request as waiting for memory until dropped.
@@ -64,6 +66,7 @@ impl Admission {
             unread: AtomicUsize::new(0),
             activity: Activity::default(),
             anonymous_user: None,
+            refusals: Refusals::default(),
         }
     }
 

@@ -8,6 +8,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod backups;
+mod blocked_locks;
 mod consul_locks;
 pub(crate) mod deletions;
 mod key_checks;

@@ -18,7 +18,7 @@ use conclave_wire::{
 };
 
 use super::{
-    PAGE_BYTES, key_checks,
+    PAGE_BYTES, Scope, blocked_locks, key_checks,
     members::{ClusterSample, Probed},
 };
 use crate::{
@@ -47,9 +47,16 @@ pub(crate) async fn overview(api: &Api, message: Bytes, metadata: Metadata) -> R
         inspection.keys = Some(api.readers.run(move || key_checks::largest_values(&store)).await?);
         inspection.changes = Some(key_checks::changes(api).await?);
     }
+    if request.inspect_keys || request.inspect_locks {
+        let scope = Scope::in_current_view(api, &metadata)?;
+        inspection.blocked_locks = Some(api.readers.run(move || blocked_locks::find(&scope)).await?);
+    }
 
     let sample = api.inspector.samples.recent(&api.handle).await;
-    let report = cluster_report(api, &sample, inspection);
+    let mut report = cluster_report(api, &sample, inspection);
+    if !is_root {
+        report.members.iter_mut().for_each(|member| member.refused_registrations = None);
+    }
 
     Ok(codec::encode(&pb::OverviewResponse {
         header: Some(api.current_header()),
@@ -65,7 +72,7 @@ pub(crate) async fn overview(api: &Api, message: Bytes, metadata: Metadata) -> R
         root: is_root,
         readable,
         writable,
-        blocked_locks: None,
+        blocked_locks: report.inspection.blocked_locks,
         backups: if is_root { api.inspector.backups.newest_first() } else { Vec::new() },
     }))
 }
@@ -160,6 +167,7 @@ fn member_report(member: etcdserverpb::Member, probed: &Probed, cluster: &Cluste
                 due_index: sample.due_index,
                 is_draining: sample.draining,
                 anonymous_access: Some(sample.anonymous_access.clone().unwrap_or_default()),
+                refused_registrations: sample.refused_registrations.clone(),
                 release: Some(sample.version.clone()),
                 clock_offset: Some((min_offset, max_offset)),
                 ..MemberReport::new(member, Ok(sample.status.clone().unwrap_or_default()))
@@ -170,7 +178,10 @@ fn member_report(member: etcdserverpb::Member, probed: &Probed, cluster: &Cluste
 
 fn encode_member((member, probed): &(Member, Probed), report: MemberReport) -> pb::MemberOverview {
     let details = match (probed, report.page) {
-        (Ok(Some(sample)), Some(metrics)) => Some(encode_details(sample, &metrics)),
+        (Ok(Some(sample)), Some(metrics)) => Some(pb::MemberDetails {
+            refused_registrations: report.refused_registrations,
+            ..encode_details(sample, &metrics)
+        }),
         _ => None,
     };
     pb::MemberOverview {

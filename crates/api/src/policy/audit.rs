@@ -57,7 +57,8 @@ const VERSION: u32 = 1;
 pub struct Origin(pub SocketAddr);
 
 impl Origin {
-    pub(crate) fn of(parts: &Parts) -> Option<SocketAddr> {
+    #[must_use]
+    pub fn of(parts: &Parts) -> Option<SocketAddr> {
         parts.extensions.get::<Self>().map(|origin| origin.0)
     }
 }

@@ -117,10 +117,10 @@ pub(crate) fn info(api: &Api, message: Bytes, metadata: &Metadata) -> Result<Byt
     let store = api.handle.read_view();
     let position = store.position;
     let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
-    let anonymous_access = api.admission.anonymous_user.as_ref().map(|user| {
-        let is_root = state::authorize(&store.view, metadata.caller.as_ref(), &state::Request::Root).is_ok();
-        pb::AnonymousAccess { clients: is_root.then(|| user.clients()), ..user.describe(&store) }
-    });
+    let is_root = state::authorize(&store.view, metadata.caller.as_ref(), &state::Request::Root).is_ok();
+    let anonymous_user = api.admission.anonymous_user.as_ref();
+    let anonymous_access = anonymous_user
+        .map(|user| pb::AnonymousAccess { clients: is_root.then(|| user.clients()), ..user.describe(&store) });
     let response = pb::InfoResponse {
         header: Some(api.current_header()),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -143,7 +143,7 @@ pub(crate) fn info(api: &Api, message: Bytes, metadata: &Metadata) -> Result<Byt
         expired_certificates: expired_certificates(api).map(str::to_owned).collect(),
         anonymous_access,
         has_znodes: Some(api.handle.zk_tree().summary().nodes > 0),
-        refused_registrations: None,
+        refused_registrations: is_root.then(|| api.admission.refusals.report(api.registry.catalog().ok())),
     };
     Ok(codec::encode(&response))
 }

@@ -1,7 +1,7 @@
 //! `conclave.v1.Registry`: authorizes calls and passes them to `conclave-registry`.
 
 use bytes::Bytes;
-use conclave_registry::{AbsentInstances, Health, Write, check_service_name, service_prefix};
+use conclave_registry::{AbsentInstances, Health, Instance, Write, check_service_name, service_prefix};
 use conclave_state::{
     mvcc::ReadView,
     state::{Request, prefix_end},
@@ -12,7 +12,7 @@ use prost::Message;
 
 use crate::{
     Api, Method,
-    admission::Principal,
+    admission::{Principal, Refusal, Registration, RegistrationKind},
     pipeline::{codec, metadata::Metadata, note, registry_request::decode, status::Status},
     policy::authz::Consistency,
 };
@@ -39,8 +39,37 @@ pub(crate) async fn call(api: &Api, method: Method, message: Bytes, metadata: Me
         Method::RegistryListServices => list_services(api, decode(message)?, &metadata).await,
         Method::RegistryListInstances => list_instances(api, decode(message)?, &metadata).await,
         Method::RegistryReportAbsence => report_absence(api, message, metadata).await,
+        // The front end that makes a nested call records its own refusals.
+        Method::RegistryRegister | Method::RegistryAddCheck if !metadata.is_nested => {
+            register(api, method, message, metadata).await
+        }
         _ => write(api, method, message, metadata).await,
     }
+}
+
+/// Like [`write`], and keeps track of refusals.
+async fn register(api: &Api, method: Method, message: Bytes, metadata: Metadata) -> Result<Bytes, Status> {
+    let origin = metadata.origin();
+    let registration = registration_in(method, message.clone());
+    let outcome = write(api, method, message, metadata).await;
+    match &outcome {
+        Ok(_) => api.admission.refusals.forget(registration),
+        Err(status) => api.record_refusal(Refusal::new(registration, status.code.into(), &status.text), origin),
+    }
+    outcome
+}
+
+fn registration_in(method: Method, message: Bytes) -> Registration {
+    if method == Method::RegistryAddCheck {
+        let request: pb::AddCheckRequest = decode(message).unwrap_or_default();
+        let id = request.check.unwrap_or_default().id;
+        return Registration { kind: RegistrationKind::Check, service: request.service, id, node: request.node };
+    }
+    let request: pb::RegisterRequest = decode(message).unwrap_or_default();
+    let given = request.instance.unwrap_or_default();
+    // The registry derives a missing ID.
+    let id = Instance::try_from(given.clone()).map_or(given.id, |instance| instance.id.into());
+    Registration { kind: RegistrationKind::Instance, service: given.service, id, node: given.node }
 }
 
 async fn write(api: &Api, method: Method, message: Bytes, mut metadata: Metadata) -> Result<Bytes, Status> {

@@ -19,25 +19,55 @@ pub(super) fn missing(report: &ClusterReport) -> Vec<Finding> {
     )]
 }
 
-/// Reports the members that have no user for requests without credentials.
+/// Whether authentication is off although there are users, as it is just before it is enabled.
+fn is_being_prepared(report: &ClusterReport) -> bool {
+    report.inspection.users.as_ref().is_some_and(|users| !users.enabled && !users.names.is_empty())
+}
+
+/// Reports the members that have no user for discovery requests without credentials, or will have none.
 pub(super) fn anonymous_user(report: &ClusterReport) -> Vec<Finding> {
-    let lacks_user = |member: &&MemberReport| {
-        member.page.as_ref().and_then(|page| page.value("conclave_anonymous_user_missing")) == Some(1.0)
-    };
     let describe = |member: &MemberReport| {
-        finding(
-            "anonymous-user-missing",
-            Severity::Error,
-            format!(
-                "{} has no anonymous user: its --registry-anonymous-user names none that exists",
-                name(&member.member)
-            ),
-            "it refuses all DNS queries, and other discovery requests without credentials get no data",
-            "create the user that the flag names, and let it read the services; if the flag is not set, set it too \
-             (docs/discovery/overview.md)",
-        )
+        let page = member.page.as_ref()?;
+        let has_cause = |cause| page.sum("conclave_anonymous_user_problem", &[("cause", cause)]) == Some(1.0);
+        let is_missing_now = page.value("conclave_anonymous_user_missing") == Some(1.0);
+        let (problem, remedy) = if has_cause("unset") {
+            ("serves DNS without --registry-anonymous-user", "restart it with that flag, and name a user that may read")
+        } else if has_cause("nonexistent") {
+            ("has a --registry-anonymous-user that does not exist", "create that user, and let it read")
+        } else if is_missing_now {
+            // A member of 0.7 does not tell the cause.
+            ("has no --registry-anonymous-user, or one that does not exist", "name a user in that flag that may read")
+        } else {
+            return None;
+        };
+
+        let description = format!("{} {problem}", name(&member.member));
+        let remedy = format!("{remedy} the services (docs/discovery/overview.md)");
+        let effect = "it refuses all DNS queries, and other discovery requests without credentials get no data";
+        if is_missing_now {
+            return Some(finding("anonymous-user-missing", Severity::Error, description, effect, remedy));
+        }
+        let later = format!("once authentication is enabled, {effect}");
+        is_being_prepared(report).then(|| finding("anonymous-user-needed", Severity::Note, description, later, remedy))
     };
-    report.members.iter().filter(lacks_user).map(describe).collect()
+    report.members.iter().filter_map(describe).collect()
+}
+
+/// While authentication is off, no client has a token, so members cannot tell which ones lack credentials.
+pub(super) fn clients_before_enabling(report: &ClusterReport) -> Vec<Finding> {
+    let mut known = report.members.iter().filter_map(|member| member.anonymous_access.as_ref()).peekable();
+    let lacks_flag = known.peek().is_some() && known.all(|access| access.user.is_empty());
+    if !is_being_prepared(report) || !lacks_flag {
+        return Vec::new();
+    }
+    vec![finding(
+        "auth-not-enabled",
+        Severity::Note,
+        "users exist, but authentication is off, and no member has --anonymous-user",
+        "enabling authentication now would cut off all connected clients without credentials",
+        "if clients already use the cluster, first restart the members with --anonymous-user. This report then lists \
+         those clients (docs/operations/auth.md)",
+    )]
 }
 
 /// Passwords close the peer port only from a feature level on, which an upgraded cluster reaches when it is finalized.

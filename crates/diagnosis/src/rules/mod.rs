@@ -11,6 +11,7 @@ mod cluster;
 mod data;
 mod issuers;
 mod member;
+mod services;
 
 use super::{ClusterReport, Finding, Severity};
 
@@ -40,8 +41,11 @@ const RULES: &[Rule] = &[
     data::large,
     data::hot,
     data::users,
+    services::refused_registrations,
+    services::blocked_locks,
     auth::missing,
     auth::anonymous_user,
+    auth::clients_before_enabling,
     auth::open_peer_port,
     anonymous::flag,
     anonymous::members_without_flag,

@@ -202,6 +202,7 @@ impl Probe {
             expired_certificates: info.expired_certificates,
             release: Some(info.version),
             anonymous_access: Some(info.anonymous_access.unwrap_or_default()),
+            refused_registrations: info.refused_registrations,
             ..report
         }
     }

@@ -1,17 +1,20 @@
 //! The *deep inspection*: the data that `doctor` collects after it has each member's status.
 //!
-//! Six read-only checks run concurrently. They probe each of `--endpoints`, scrape the metrics, test how far back the
-//! history reaches, list the users, sample the sizes of values, and watch which keys change. This module only stores
-//! the results in the report. The rules in `findings` evaluate them afterwards.
+//! Seven read-only checks run concurrently. They probe each of `--endpoints`, scrape the metrics, test how far back the
+//! history reaches, list the users, sample the sizes of values, watch which keys change, and look for blocked locks.
+//! This module only stores the results in the report. The rules in `findings` evaluate them afterwards.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use conclave_wire::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
+use conclave_wire::{
+    conclave::admin::v1::{BlockedLocks, OverviewRequest, inspect_client::InspectClient},
+    etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient},
+};
 
 use super::{
     ChangeStream, ClusterReport, EndpointProbe, Keys, LONG_HISTORY, MetricsScraper, ProbeError, Tally, Users,
-    attach_pages, traffic::ALL_KEYS,
+    attach_pages, name, traffic::ALL_KEYS,
 };
 use crate::{
     cli::Globals,
@@ -52,13 +55,15 @@ pub(in crate::commands) async fn inspect_deeply(
 
     let revision = report.revision();
     let scraper = MetricsScraper::new(&invocation.config, metrics_endpoints, &report.members);
-    let (probes, metrics_pages, old, users, keys, changes) = tokio::join!(
+    let is_conclave = report.level.is_some();
+    let (probes, metrics_pages, old, users, keys, changes, locks) = tokio::join!(
         probe_endpoints(invocation, globals),
         scraper.scrape(),
         old_revision(invocation, revision),
         list_users(invocation),
         sample_value_sizes(invocation),
         count_changes(invocation),
+        async { if is_conclave { Some(find_blocked_locks(invocation).await) } else { None } },
     );
 
     report.inspection.now = chrono::Utc::now().timestamp();
@@ -70,6 +75,32 @@ pub(in crate::commands) async fn inspect_deeply(
     report.inspection.users = or_note_failure(unseen, "users", users);
     report.inspection.keys = or_note_failure(unseen, "sizes of values", keys);
     report.inspection.changes = or_note_failure(unseen, "which keys change", changes);
+    if let Some(locks) = locks.and_then(|locks| or_note_failure(unseen, "blocked locks", locks)) {
+        match &locks {
+            None => unseen.push("blocked locks: the member needs Conclave 0.8".to_owned()),
+            Some(found) if found.incomplete => unseen.push("some locks: there are too many locks or keys".to_owned()),
+            Some(_) => {}
+        }
+        report.inspection.blocked_locks = locks;
+    }
+    if is_conclave {
+        note_unknown_refusals(report);
+    }
+}
+
+fn note_unknown_refusals(report: &mut ClusterReport) {
+    let unknown = report.members.iter().filter(|seen| seen.is_running() && seen.refused_registrations.is_none());
+    let names: Vec<_> = unknown.map(|seen| name(&seen.member)).collect();
+    if !names.is_empty() {
+        let needs = "that needs root and Conclave 0.8, and with --console=off the member's own client URL";
+        report.inspection.unseen.push(format!("refused registrations on {}: {needs}", names.join(", ")));
+    }
+}
+
+/// Returns `None` if the member is too old to look for them.
+async fn find_blocked_locks(invocation: &Invocation) -> Result<Option<BlockedLocks>, Fault> {
+    let request = OverviewRequest { inspect_locks: true, ..Default::default() };
+    Ok(rpc!(invocation.client(), Repeat::Yes, InspectClient.overview, request)?.blocked_locks)
 }
 
 fn or_note_failure<T>(unseen: &mut Vec<String>, description: &str, result: Result<T, Fault>) -> Option<T> {

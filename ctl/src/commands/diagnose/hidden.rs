@@ -39,6 +39,7 @@ fn add_running_members(report: &mut ClusterReport, overview: OverviewResponse) {
         {
             known.status = Ok(status);
             known.release = Some(details.version);
+            known.refused_registrations = details.refused_registrations.or(known.refused_registrations.take());
         }
     }
 }

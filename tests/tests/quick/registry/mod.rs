@@ -9,6 +9,7 @@ mod nodes;
 mod outages;
 mod probes;
 mod records;
+mod refusals;
 mod xds;
 
 use std::fmt::Debug;

@@ -3,6 +3,7 @@
 mod agent;
 mod agent_changes;
 mod agent_ports;
+mod agent_refusals;
 mod life_cycle;
 mod retirement;
 mod typed_urls;
