@@ -40,7 +40,8 @@ async fn register_both(client: &Client) -> Result<i64> {
 fn command(cluster: &Cluster, line: &str) -> Result<Command> {
     let mut command = Command::new(conclavectl()?);
     command.args(["--endpoints", &cluster.members[0].url(), "--dial-timeout=30s", "--command-timeout=30s"]);
-    command.args(line.split(' '));
+    // A variable such as `CONCLAVECTL_BIN` would cause a warning.
+    command.args(line.split(' ')).env_clear();
     Ok(command)
 }
 
