@@ -76,7 +76,7 @@ warn, or enter maintenance while it is healthy.")]
     /// Serve the records under another key prefix, or those of a framework, as a service, in DNS and the other front ends
     Expose {
         service: String,
-        /// Prefix of the records [default: SERVICE/, which is always served]
+        /// Prefix of the records [default: SERVICE/, whose service records are always served]
         #[arg(long)]
         prefix: Option<String>,
         /// Read a framework's own records: `address` for a bare HOST:PORT as in go-zero, or `kitex`
