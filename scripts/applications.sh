@@ -3,6 +3,7 @@
 #
 #   scripts/applications.sh coredns | traefik | patroni | go-client-3.5.0 | etcd-3.4 | etcd-3.5 | etcd-3.6 | etcdctl-3.4
 #   scripts/applications.sh consul | consul-go | consul-java | consul-python | consul-spring | consul-template
+#   scripts/applications.sh go-zero | kitex | zookeeper-spring
 #   scripts/applications.sh haproxy | prometheus | terraform | vault
 #   scripts/applications.sh patroni-3.0 | patroni-4.0     a Python that can import the Patroni of Debian 12 or 13
 #
@@ -15,7 +16,7 @@ cd "$(dirname "$0")/.."
 
 name=${1:?name a program}
 cache=${CONCLAVE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/conclave}
-version=$(cat scripts/applications.sh .python-version tests/foreign/{go-client-3.5.0,consul-*}/*.* | sha256sum | cut -c1-16)
+version=$(shopt -s nullglob && cat scripts/applications.sh .python-version "tests/foreign/$name"/{,src/}*.* | sha256sum | cut -c1-16)
 out=$cache/application-$name-$version
 
 from_conda() {
@@ -60,6 +61,31 @@ from_go_module() {
   CGO_ENABLED=0 "$go" build -C "$out" -mod=mod -trimpath -o "bin/$name" "$module"
 }
 
+# Prepares a launcher that runs Java with the program's dependencies, its compiled classes and these arguments.
+from_maven() {
+  scripts/setup.sh java
+  mkdir -p "$out/bin"
+  cp "tests/foreign/$name/pom.xml" "$out"
+  MAVEN_OPTS="${MAVEN_OPTS:-} -XX:TieredStopAtLevel=1" mvn -q -B -f "$out/pom.xml" dependency:copy-dependencies
+  printf '#!/bin/sh\nexec java -XX:TieredStopAtLevel=1 -cp "%s" %s "$@"\n' "$out/classes:$out/target/dependency/*" "$*" >"$out/bin/$name"
+  chmod +x "$out/bin/$name"
+}
+
+spring_application() {
+  from_maven -XX:+UseSerialGC "$1"
+  # The compiler would also warn about the libraries' own class files and manifests.
+  javac -J-XX:TieredStopAtLevel=1 -proc:none -Xlint:all,-classfile,-path -Werror -cp "$out/target/dependency/*" \
+    -d "$out/classes" "tests/foreign/$name"/src/*.java
+}
+
+# These are linted here, because `go vet` in `make lint` would have to download and compile the framework.
+go_framework_application() {
+  local go
+  go=$(scripts/setup.sh oracle)
+  CGO_ENABLED=0 "$go" build -C "tests/foreign/$name" -trimpath "$@" -o "$out/bin/$name"
+  CGO_ENABLED=0 "$go" vet -C "tests/foreign/$name" -trimpath "$@"
+}
+
 mkdir -p "$cache"
 exec 9>"$out.lock"
 flock 9
@@ -73,14 +99,11 @@ if ! [ -e "$out/complete" ]; then
       { echo "#!$out/bin/python" && cat "tests/foreign/$name/main.py"; } >"$out/bin/$name"
       chmod +x "$out/bin/$name"
       ;;
-    consul-java | consul-spring)
-      scripts/setup.sh java
-      mkdir -p "$out/bin"
-      cp "tests/foreign/$name/pom.xml" "$out"
-      mvn -q -B -f "$out/pom.xml" dependency:copy-dependencies
-      printf '#!/bin/sh\nexec java -XX:TieredStopAtLevel=1 -cp "%s/target/dependency/*" "$@"\n' "$out" >"$out/bin/$name"
-      chmod +x "$out/bin/$name"
-      ;;
+    consul-java) from_maven ;;
+    consul-spring) spring_application shop.Shop ;;
+    zookeeper-spring) spring_application billing.Billing ;;
+    go-zero) go_framework_application -tags=no_k8s ;;
+    kitex) go_framework_application ;;
     consul-template) from_go_module github.com/hashicorp/consul-template v0.41.1 ;;
     haproxy)
       program=$(scripts/setup.sh haproxy)

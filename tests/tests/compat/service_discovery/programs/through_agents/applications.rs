@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use conclave_tests::{
     chaos::network::ADDRESSES,
     drop_in::{file_with, retry_until_ok},
-    process::{root, succeed},
+    process::succeed,
 };
 use serde_json::{Value, json};
 
@@ -128,17 +128,10 @@ pub(super) async fn sql(host: usize, statement: &str) -> Result<String> {
 }
 
 async fn start_spring(machines: &mut Machines) -> Result<()> {
-    let launcher = install("consul-spring")?;
-    let classes = machines.dir(READER).join("classes");
-    let class_path = std::env::join_paths([&classes, &launcher.with_file_name("../target/dependency/*")])?;
-    let mut javac = Command::new("javac");
-    javac.arg("-cp").arg(&class_path).arg("-d").arg(&classes);
-    ensure!(javac.arg(root().join("tests/foreign/consul-spring/src/Shop.java")).status()?.success(), "javac failed");
-
     machines.admin.put("config/shop/motto", "none")?;
-    let mut java = machines.command(READER, launcher);
+    let mut java = machines.command(READER, install("consul-spring")?);
     java.env("CONSUL_HTTP_TOKEN", machines.token(READER, "spring").await?);
-    machines.spawn(READER, "spring", java.arg("-cp").arg(class_path).arg("shop.Shop"))?;
+    machines.spawn(READER, "spring", &mut java)?;
     file_with(&machines.dir(READER).join("spring.log"), "Tomcat initialized")?;
     wait_for_instance(machines, "shop?", READER)
 }
