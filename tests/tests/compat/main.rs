@@ -12,6 +12,7 @@ mod drop_in;
 mod errors;
 mod etcdctl;
 mod example_leaders;
+mod frameworks;
 mod gateway;
 mod listeners;
 mod maintenance;

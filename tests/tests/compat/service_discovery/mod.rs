@@ -67,7 +67,7 @@ fn get(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> Result<(u16
     Ok((response.status, response.text()?))
 }
 
-fn dig(server: SocketAddr, arguments: &str) -> Result<String> {
+pub(super) fn dig(server: SocketAddr, arguments: &str) -> Result<String> {
     let output = Command::new(dig_program()?)
         .args(["-r", &format!("@{}", server.ip()), "-p", &server.port().to_string(), "+time=30", "+tries=1"])
         .args(arguments.split(' '))
