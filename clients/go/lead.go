@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	pb "github.com/conclave-dev/conclave/clients/go/conclavev1"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
@@ -20,11 +21,21 @@ const maxRejoinPause = 5 * time.Second
 // result. Otherwise Lead returns the cause of ctx, or an error that a retry cannot clear, such as a missing permission.
 //
 // To stop a leader, cancel ctx and wait for Lead. It keeps the leadership until work has returned, and then hands over.
+//
+// An administrator's handover cancels the context of work with the cause ErrHandover. Lead keeps the leadership until
+// work has returned, discards its result, and stands by again.
 func Lead(ctx context.Context, client *clientv3.Client, name, value string, options Options, work func(context.Context, *Lock) error) error {
 	var unrevoked *Session
 	for wait := retryPause; ; wait = min(2*wait, maxRejoinPause) {
 		began := time.Now()
 		rejoins, err := leadOnce(ctx, client, name, value, options, work, &unrevoked)
+		if rejoins && err == ErrHandover {
+			if ctx.Err() != nil {
+				return context.Cause(ctx)
+			}
+			slog.Info("conclave: left the election for a handover; joining it again", "election", name)
+			continue
+		}
 		if awaitNewPassword(ctx, client, err) {
 			wait = retryPause
 		} else if !rejoins {
@@ -61,7 +72,11 @@ func leadOnce(ctx context.Context, client *clientv3.Client, name, value string, 
 			*unrevoked = session
 		}
 	}()
-	lock, err := session.Campaign(ctx, name, value)
+	lock, err := session.acquire(ctx, name, &pb.AcquireLock{Value: []byte(value), CanHandOver: true})
+	// A grant that has followed a request to leave must not start the work.
+	if session.table.handover.Err() != nil {
+		return true, ErrHandover
+	}
 	if err != nil {
 		// The password may have changed since the session was opened.
 		return canPass(err) || session.router.login.canClear(err) || session.router.login.isFileRefused(err), err
@@ -70,10 +85,18 @@ func leadOnce(ctx context.Context, client *clientv3.Client, name, value string, 
 	leading, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer context.AfterFunc(lock.Context(), func() { cancel(ErrLost) })()
+	defer context.AfterFunc(session.table.handover, func() { cancel(ErrHandover) })()
 	earlierRefusal := refusedPassword(client)
 	err = work(&holderContext{Context: leading, cancel: cancel, table: session.table, entry: lock.entry}, lock)
 	if lock.Context().Err() != nil || errors.Is(err, ErrLost) {
 		return true, errors.Join(ErrLost, err)
+	}
+	// If the application has also asked for a stop, it gets the work's own result, since no later term repeats the work.
+	if session.table.handover.Err() != nil && (ctx.Err() == nil || errors.Is(err, ErrHandover)) {
+		if err != nil && !errors.Is(err, ErrHandover) && !errors.Is(err, context.Canceled) {
+			slog.Warn("conclave: the work failed during a handover", "election", name, "error", err)
+		}
+		return true, ErrHandover
 	}
 	// The work may have turned a refused login into an error of its own. An earlier refusal is not the cause.
 	if refusal := refusedPassword(client); err != nil && refusal != nil && refusal != earlierRefusal {

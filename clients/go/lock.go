@@ -112,6 +112,8 @@ func (s *Session) awaitGrant(ctx context.Context, entry *acquisition) (*Lock, er
 	select {
 	case <-ctx.Done():
 		return nil, context.Cause(ctx)
+	case <-s.table.handover.Done():
+		return nil, ErrHandover
 	case <-entry.ctx.Done():
 		if s.ctx.Err() != nil {
 			return nil, ErrLost

@@ -19,7 +19,9 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 )
 
 var (
@@ -27,6 +29,8 @@ var (
 	ErrLost = errors.New("conclave: the session or lock was lost")
 	// ErrHeld is returned by TryLock when it would have to wait.
 	ErrHeld = errors.New("conclave: the lock is held by another client")
+	// ErrHandover is the cause of the context of Lead's work when an administrator hands the leadership over.
+	ErrHandover = errors.New("conclave: the leadership is being handed over")
 
 	errSilent     = status.Error(codes.DeadlineExceeded, "conclave: the member did not respond in time")
 	errNoSessions = status.Error(codes.Unimplemented, "conclave: sessions need a Conclave server")
@@ -119,6 +123,12 @@ func (s *Session) Close() error {
 	s.end(ErrLost)
 	ctx, cancel := context.WithTimeout(s.router.client.Ctx(), 2*attemptTimeout)
 	defer cancel()
+	if s.table.handover.Err() != nil {
+		// The timeline shows this reason. A constant message cannot fail to encode.
+		reason, _ := proto.Marshal(&pb.EndReason{Kind: &pb.EndReason_HandedOver{HandedOver: true}})
+		ctx = metadata.AppendToOutgoingContext(ctx, "conclave-end-reason-bin", string(reason))
+	}
+
 	_, err := retry(ctx, func(ctx context.Context) (*etcdserverpb.LeaseRevokeResponse, error) {
 		return etcdserverpb.NewLeaseClient(s.router).LeaseRevoke(ctx, &etcdserverpb.LeaseRevokeRequest{ID: s.id})
 	})

@@ -52,6 +52,9 @@ type lockTable struct {
 	lateFrom  atomic.Int64
 	// requested is notified of each new acquisition.
 	requested chan struct{}
+	// handover ends when an administrator asks the acquisition of Lead to leave. Lead then closes the session.
+	handover      context.Context
+	beginHandover context.CancelFunc
 
 	mu sync.Mutex
 	// A released acquisition stays until the member confirms that.
@@ -65,6 +68,7 @@ type lockTable struct {
 
 func newLockTable(session context.Context) *lockTable {
 	t := &lockTable{session: session, clock: systemClock, requested: make(chan struct{}, 1), entries: map[uint64]*acquisition{}}
+	t.handover, t.beginHandover = context.WithCancel(context.Background())
 	t.protectionEnd = time.AfterFunc(time.Hour, t.stopIfUnprotected)
 	t.protectionEnd.Stop()
 	return t
@@ -144,6 +148,9 @@ func (t *lockTable) handle(from *stream, response *pb.LockSessionResponse) {
 			t.apply(entry, event)
 		}
 	}
+	if response.Leave != nil && t.isMeantForEntry(response.Leave) {
+		t.beginHandover()
+	}
 	if response.Status != nil && !response.Status.Ended {
 		t.applyPromise(instant(from.askedAt.Load()), response.Status.SafeMs)
 	}
@@ -187,6 +194,12 @@ func (t *lockTable) stopIfUnprotected() {
 }
 
 // The remaining methods need the mutex.
+
+// isMeantForEntry is false if the request was meant for a waiter that has since been granted the lock.
+func (t *lockTable) isMeantForEntry(leave *pb.LeaveRequest) bool {
+	entry := t.entries[leave.Id]
+	return entry != nil && entry.request.CanHandOver && entry.request.Last.GetState() == leave.State
+}
 
 // applyPromise extends the protection, and grants the locks that waited for it.
 func (t *lockTable) applyPromise(askedAt instant, safeMs int64) {

@@ -85,7 +85,7 @@ func (x LockEvent_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LockEvent_State.Descriptor instead.
 func (LockEvent_State) EnumDescriptor() ([]byte, []int) {
-	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{7, 0}
+	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{8, 0}
 }
 
 type LockSessionRequest struct {
@@ -432,7 +432,9 @@ type AcquireLock struct {
 	Last *LockEvent `protobuf:"bytes,7,opt,name=last,proto3" json:"last,omitempty"`
 	// Name the key `NAME/SESSION`, as etcd's clients do. Only the end of the session is certain to release such a lock.
 	// Use it once per session and name, and without `shared` or `no_wait`.
-	EtcdKey       bool `protobuf:"varint,8,opt,name=etcd_key,json=etcdKey,proto3" json:"etcd_key,omitempty"`
+	EtcdKey bool `protobuf:"varint,8,opt,name=etcd_key,json=etcdKey,proto3" json:"etcd_key,omitempty"`
+	// The client follows a LeaveRequest for this acquisition. It has no effect with `permits`, `shared` or `no_wait`.
+	CanHandOver   bool `protobuf:"varint,9,opt,name=can_hand_over,json=canHandOver,proto3" json:"can_hand_over,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -523,6 +525,13 @@ func (x *AcquireLock) GetEtcdKey() bool {
 	return false
 }
 
+func (x *AcquireLock) GetCanHandOver() bool {
+	if x != nil {
+		return x.CanHandOver
+	}
+	return false
+}
+
 // Releases a lock, or cancels the wait for it.
 type ReleaseLock struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -589,7 +598,9 @@ type LockSessionResponse struct {
 	// In the first response: the key prefix in effect, including what proxies added.
 	KeyPrefix []byte `protobuf:"bytes,4,opt,name=key_prefix,json=keyPrefix,proto3" json:"key_prefix,omitempty"`
 	// In the response to a Beat: the `safe_ms` of each of its `others`. If that is 0 or missing, the stream needs its own heartbeats.
-	OthersSafeMs  []int64 `protobuf:"varint,5,rep,packed,name=others_safe_ms,json=othersSafeMs,proto3" json:"others_safe_ms,omitempty"`
+	OthersSafeMs []int64 `protobuf:"varint,5,rep,packed,name=others_safe_ms,json=othersSafeMs,proto3" json:"others_safe_ms,omitempty"`
+	// An administrator is handing a lock over. A response with this field has no other.
+	Leave         *LeaveRequest `protobuf:"bytes,6,opt,name=leave,proto3" json:"leave,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -659,6 +670,68 @@ func (x *LockSessionResponse) GetOthersSafeMs() []int64 {
 	return nil
 }
 
+func (x *LockSessionResponse) GetLeave() *LeaveRequest {
+	if x != nil {
+		return x.Leave
+	}
+	return nil
+}
+
+// Asks a waiter to join the queue again at its end, or a holder to stop its work and then release. It may arrive repeatedly.
+type LeaveRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The acquisition, which has `can_hand_over`.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// WAITING or HELD. Ignore the request unless the acquisition's last event has this state.
+	State         LockEvent_State `protobuf:"varint,2,opt,name=state,proto3,enum=conclave.v1.LockEvent_State" json:"state,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaveRequest) Reset() {
+	*x = LeaveRequest{}
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaveRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaveRequest) ProtoMessage() {}
+
+func (x *LeaveRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaveRequest.ProtoReflect.Descriptor instead.
+func (*LeaveRequest) Descriptor() ([]byte, []int) {
+	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *LeaveRequest) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *LeaveRequest) GetState() LockEvent_State {
+	if x != nil {
+		return x.State
+	}
+	return LockEvent_UNSPECIFIED
+}
+
 type LockEvent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -680,7 +753,7 @@ type LockEvent struct {
 
 func (x *LockEvent) Reset() {
 	*x = LockEvent{}
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[7]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -692,7 +765,7 @@ func (x *LockEvent) String() string {
 func (*LockEvent) ProtoMessage() {}
 
 func (x *LockEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_conclave_v1_lock_session_proto_msgTypes[7]
+	mi := &file_conclave_v1_lock_session_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -705,7 +778,7 @@ func (x *LockEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockEvent.ProtoReflect.Descriptor instead.
 func (*LockEvent) Descriptor() ([]byte, []int) {
-	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{7}
+	return file_conclave_v1_lock_session_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *LockEvent) GetId() uint64 {
@@ -789,7 +862,7 @@ const file_conclave_v1_lock_session_proto_rawDesc = "" +
 	"\rClientProcess\x12\x12\n" +
 	"\x04host\x18\x01 \x01(\tR\x04host\x12\x10\n" +
 	"\x03pid\x18\x02 \x01(\rR\x03pid\x12\x18\n" +
-	"\aprogram\x18\x03 \x01(\tR\aprogram\"\xd9\x01\n" +
+	"\aprogram\x18\x03 \x01(\tR\aprogram\"\xfd\x01\n" +
 	"\vAcquireLock\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\fR\x04name\x12\x14\n" +
@@ -798,17 +871,22 @@ const file_conclave_v1_lock_session_proto_rawDesc = "" +
 	"\x06shared\x18\x05 \x01(\bR\x06shared\x12\x17\n" +
 	"\ano_wait\x18\x06 \x01(\bR\x06noWait\x12*\n" +
 	"\x04last\x18\a \x01(\v2\x16.conclave.v1.LockEventR\x04last\x12\x19\n" +
-	"\betcd_key\x18\b \x01(\bR\aetcdKey\"H\n" +
+	"\betcd_key\x18\b \x01(\bR\aetcdKey\x12\"\n" +
+	"\rcan_hand_over\x18\t \x01(\bR\vcanHandOver\"H\n" +
 	"\vReleaseLock\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12)\n" +
-	"\x10writes_completed\x18\x02 \x01(\bR\x0fwritesCompleted\"\xe9\x01\n" +
+	"\x10writes_completed\x18\x02 \x01(\bR\x0fwritesCompleted\"\x9a\x02\n" +
 	"\x13LockSessionResponse\x12.\n" +
 	"\x06events\x18\x01 \x03(\v2\x16.conclave.v1.LockEventR\x06events\x121\n" +
 	"\x06status\x18\x02 \x01(\v2\x19.conclave.v1.HoldResponseR\x06status\x12*\n" +
 	"\x11max_request_bytes\x18\x03 \x01(\x04R\x0fmaxRequestBytes\x12\x1d\n" +
 	"\n" +
 	"key_prefix\x18\x04 \x01(\fR\tkeyPrefix\x12$\n" +
-	"\x0eothers_safe_ms\x18\x05 \x03(\x03R\fothersSafeMs\"\xc6\x02\n" +
+	"\x0eothers_safe_ms\x18\x05 \x03(\x03R\fothersSafeMs\x12/\n" +
+	"\x05leave\x18\x06 \x01(\v2\x19.conclave.v1.LeaveRequestR\x05leave\"R\n" +
+	"\fLeaveRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x122\n" +
+	"\x05state\x18\x02 \x01(\x0e2\x1c.conclave.v1.LockEvent.StateR\x05state\"\xc6\x02\n" +
 	"\tLockEvent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x122\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x1c.conclave.v1.LockEvent.StateR\x05state\x12\x10\n" +
@@ -843,7 +921,7 @@ func file_conclave_v1_lock_session_proto_rawDescGZIP() []byte {
 }
 
 var file_conclave_v1_lock_session_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_conclave_v1_lock_session_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_conclave_v1_lock_session_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_conclave_v1_lock_session_proto_goTypes = []any{
 	(LockEvent_State)(0),        // 0: conclave.v1.LockEvent.State
 	(*LockSessionRequest)(nil),  // 1: conclave.v1.LockSessionRequest
@@ -853,32 +931,35 @@ var file_conclave_v1_lock_session_proto_goTypes = []any{
 	(*AcquireLock)(nil),         // 5: conclave.v1.AcquireLock
 	(*ReleaseLock)(nil),         // 6: conclave.v1.ReleaseLock
 	(*LockSessionResponse)(nil), // 7: conclave.v1.LockSessionResponse
-	(*LockEvent)(nil),           // 8: conclave.v1.LockEvent
-	(*Beat)(nil),                // 9: conclave.v1.Beat
-	(*Close)(nil),               // 10: conclave.v1.Close
-	(*Open)(nil),                // 11: conclave.v1.Open
-	(*HoldResponse)(nil),        // 12: conclave.v1.HoldResponse
+	(*LeaveRequest)(nil),        // 8: conclave.v1.LeaveRequest
+	(*LockEvent)(nil),           // 9: conclave.v1.LockEvent
+	(*Beat)(nil),                // 10: conclave.v1.Beat
+	(*Close)(nil),               // 11: conclave.v1.Close
+	(*Open)(nil),                // 12: conclave.v1.Open
+	(*HoldResponse)(nil),        // 13: conclave.v1.HoldResponse
 }
 var file_conclave_v1_lock_session_proto_depIdxs = []int32{
 	3,  // 0: conclave.v1.LockSessionRequest.start:type_name -> conclave.v1.StartSession
-	9,  // 1: conclave.v1.LockSessionRequest.beat:type_name -> conclave.v1.Beat
-	10, // 2: conclave.v1.LockSessionRequest.close:type_name -> conclave.v1.Close
+	10, // 1: conclave.v1.LockSessionRequest.beat:type_name -> conclave.v1.Beat
+	11, // 2: conclave.v1.LockSessionRequest.close:type_name -> conclave.v1.Close
 	5,  // 3: conclave.v1.LockSessionRequest.acquire:type_name -> conclave.v1.AcquireLock
 	6,  // 4: conclave.v1.LockSessionRequest.release:type_name -> conclave.v1.ReleaseLock
 	2,  // 5: conclave.v1.LockSessionRequest.others:type_name -> conclave.v1.SessionStream
-	11, // 6: conclave.v1.StartSession.open:type_name -> conclave.v1.Open
+	12, // 6: conclave.v1.StartSession.open:type_name -> conclave.v1.Open
 	4,  // 7: conclave.v1.StartSession.process:type_name -> conclave.v1.ClientProcess
-	8,  // 8: conclave.v1.AcquireLock.last:type_name -> conclave.v1.LockEvent
-	8,  // 9: conclave.v1.LockSessionResponse.events:type_name -> conclave.v1.LockEvent
-	12, // 10: conclave.v1.LockSessionResponse.status:type_name -> conclave.v1.HoldResponse
-	0,  // 11: conclave.v1.LockEvent.state:type_name -> conclave.v1.LockEvent.State
-	1,  // 12: conclave.v1.LockSession.Run:input_type -> conclave.v1.LockSessionRequest
-	7,  // 13: conclave.v1.LockSession.Run:output_type -> conclave.v1.LockSessionResponse
-	13, // [13:14] is the sub-list for method output_type
-	12, // [12:13] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	9,  // 8: conclave.v1.AcquireLock.last:type_name -> conclave.v1.LockEvent
+	9,  // 9: conclave.v1.LockSessionResponse.events:type_name -> conclave.v1.LockEvent
+	13, // 10: conclave.v1.LockSessionResponse.status:type_name -> conclave.v1.HoldResponse
+	8,  // 11: conclave.v1.LockSessionResponse.leave:type_name -> conclave.v1.LeaveRequest
+	0,  // 12: conclave.v1.LeaveRequest.state:type_name -> conclave.v1.LockEvent.State
+	0,  // 13: conclave.v1.LockEvent.state:type_name -> conclave.v1.LockEvent.State
+	1,  // 14: conclave.v1.LockSession.Run:input_type -> conclave.v1.LockSessionRequest
+	7,  // 15: conclave.v1.LockSession.Run:output_type -> conclave.v1.LockSessionResponse
+	15, // [15:16] is the sub-list for method output_type
+	14, // [14:15] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_conclave_v1_lock_session_proto_init() }
@@ -900,7 +981,7 @@ func file_conclave_v1_lock_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_conclave_v1_lock_session_proto_rawDesc), len(file_conclave_v1_lock_session_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -214,6 +214,7 @@ type EndReason struct {
 	//	*EndReason_ProgramExited
 	//	*EndReason_ProgramKilled
 	//	*EndReason_FailedCheck
+	//	*EndReason_HandedOver
 	Kind          isEndReason_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -283,6 +284,15 @@ func (x *EndReason) GetFailedCheck() string {
 	return ""
 }
 
+func (x *EndReason) GetHandedOver() bool {
+	if x != nil {
+		if x, ok := x.Kind.(*EndReason_HandedOver); ok {
+			return x.HandedOver
+		}
+	}
+	return false
+}
+
 type isEndReason_Kind interface {
 	isEndReason_Kind()
 }
@@ -302,11 +312,18 @@ type EndReason_FailedCheck struct {
 	FailedCheck string `protobuf:"bytes,3,opt,name=failed_check,json=failedCheck,proto3,oneof"`
 }
 
+type EndReason_HandedOver struct {
+	// The client has followed a LeaveRequest.
+	HandedOver bool `protobuf:"varint,4,opt,name=handed_over,json=handedOver,proto3,oneof"`
+}
+
 func (*EndReason_ProgramExited) isEndReason_Kind() {}
 
 func (*EndReason_ProgramKilled) isEndReason_Kind() {}
 
 func (*EndReason_FailedCheck) isEndReason_Kind() {}
+
+func (*EndReason_HandedOver) isEndReason_Kind() {}
 
 // The status of a session.
 type HoldResponse struct {
@@ -405,11 +422,13 @@ const file_conclave_v1_session_proto_rawDesc = "" +
 	"\x04Beat\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\"7\n" +
 	"\x05Close\x12.\n" +
-	"\x06reason\x18\x01 \x01(\v2\x16.conclave.v1.EndReasonR\x06reason\"\x8a\x01\n" +
+	"\x06reason\x18\x01 \x01(\v2\x16.conclave.v1.EndReasonR\x06reason\"\xad\x01\n" +
 	"\tEndReason\x12'\n" +
 	"\x0eprogram_exited\x18\x01 \x01(\tH\x00R\rprogramExited\x12'\n" +
 	"\x0eprogram_killed\x18\x02 \x01(\tH\x00R\rprogramKilled\x12#\n" +
-	"\ffailed_check\x18\x03 \x01(\tH\x00R\vfailedCheckB\x06\n" +
+	"\ffailed_check\x18\x03 \x01(\tH\x00R\vfailedCheck\x12!\n" +
+	"\vhanded_over\x18\x04 \x01(\bH\x00R\n" +
+	"handedOverB\x06\n" +
 	"\x04kind\"\xa0\x01\n" +
 	"\fHoldResponse\x123\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.conclave.v1.ResponseHeaderR\x06header\x12\x18\n" +
@@ -460,6 +479,7 @@ func file_conclave_v1_session_proto_init() {
 		(*EndReason_ProgramExited)(nil),
 		(*EndReason_ProgramKilled)(nil),
 		(*EndReason_FailedCheck)(nil),
+		(*EndReason_HandedOver)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
