@@ -14,7 +14,7 @@ from ._gevent import native_grpc
 from ._heartbeats import HeartbeatGroup
 from ._threads import Job, Signal, new_lock, spawn, unpatched
 
-Metadata = tuple[tuple[str, str], ...]
+Metadata = tuple[tuple[str, str | bytes], ...]
 RETRY_PAUSE_S = 0.1
 ATTEMPT_TIMEOUT_S = 2.0
 MAX_ATTEMPT_TIMEOUT_S = 32.0

@@ -202,7 +202,7 @@ class Core:
 
     def record_success(self, metadata: Metadata) -> None:
         if self._token_file:
-            self._token_file.record_success(dict(metadata)["token"])
+            self._token_file.record_success(str(dict(metadata)["token"]))
 
     def transact(self, request: etcd.TxnRequest, give_up: Signal | None = None) -> bool:
         """Apply a transaction once, however often it is sent. Return whether its conditions held."""

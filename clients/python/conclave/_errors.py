@@ -64,6 +64,10 @@ class ForkedError(ConclaveError, RuntimeError):
     """The object belongs to the parent process."""
 
 
+class HandoverError(Exception):
+    """Ends a term of `lead` because an administrator has asked for a handover. Applications never see it."""
+
+
 def reason_of(error: grpc.RpcError) -> str:
     return error.details() or error.code().name
 

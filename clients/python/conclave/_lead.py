@@ -13,7 +13,7 @@ import grpc
 from . import _clock
 from ._client import Client
 from ._connection import RETRY_PAUSE_S
-from ._errors import ConclaveError, OutdatedLoginError, log
+from ._errors import ConclaveError, HandoverError, OutdatedLoginError, log
 from ._interruption import PASSING_ERRORS, raise_interruption
 from ._lock import Guard, Lock
 from ._login import MAX_REJOIN_PAUSE_S
@@ -78,7 +78,7 @@ def lead[T](
     result. Raise errors that a retry cannot clear, such as a wrong first password, a closed client or a bug in `work`.
 
     When `stop` is set, a standby returns None. A leader's `guard.lost` is set, but it leads, and can write, until
-    `work` has returned.
+    `work` has returned. An administrator's handover does the same, but then discards the result and stands by again.
     """
     if isinstance(stop, asyncio.Event):
         raise TypeError("conclave.lead needs a threading.Event; conclave.aio has `lead` for asyncio")
@@ -104,6 +104,8 @@ def lead[T](
                     resigned, timeout = resign(session)
                     wait_for_any(resigned, stopped)
                     resigned.wait(timeout)
+            except HandoverError as handover:
+                log_handover(election, handover)
             except PASSING_ERRORS as error:
                 if stopped.is_set():
                     log_last_error(election, error)
@@ -117,6 +119,12 @@ def log_rejoining(election: str, error: ConclaveError) -> None:
     # An error of the work is discarded here, and may be a bug.
     discarded = None if isinstance(error.__cause__, grpc.RpcError) else error.__cause__
     log.warning("not leading %r, joining the election again: %s", election, error, exc_info=discarded)
+
+
+def log_handover(election: str, handover: HandoverError) -> None:
+    if handover.__cause__:
+        log.warning("the work failed during a handover of %r", election, exc_info=handover.__cause__)
+    log.info("left the election %r for a handover", election)
 
 
 def log_last_error(election: str, error: ConclaveError) -> None:
@@ -179,6 +187,7 @@ def _open_unless(stopped: Signal, open_session: Callable[[], Session]) -> Sessio
 
 
 def _lead_once[T](lock: Lock, work: Callable[[Guard], T], stopped: Signal) -> T | None:
+    lock._can_hand_over = True
     entry, _ = lock._prepare(None)
     lock._enqueue(entry)
     wait_for_any(entry.settled, stopped)
@@ -189,12 +198,15 @@ def _lead_once[T](lock: Lock, work: Callable[[Guard], T], stopped: Signal) -> T 
     guard = Guard(lock, entry)
     entry.lost.causes.append(stopped.is_set)
     try:
-        with stopped.listening(entry.lost.set):
+        with stopped.listening(entry.lost.set), lock._table.handover.listening(entry.lost.set):
             result = work(guard)
     except Exception as failure:
         if not stopped.is_set():
+            guard._check_no_handover(failure)
             raise_interruption(guard, failure)
         raise
+    if not stopped.is_set():
+        guard._check_no_handover()
     if not (stopped.is_set() and guard.protected):
         guard._check_never_lost()
     return result

@@ -32,7 +32,7 @@ from . import _clock
 from . import _etcd_pb2 as etcd
 from ._connection import ATTEMPT_TIMEOUT_S
 from ._core import as_bytes, task_cancelled
-from ._errors import ConclaveError, HeldError, LostError, UnavailableError
+from ._errors import ConclaveError, HandoverError, HeldError, LostError, UnavailableError
 from ._session import Session
 from ._table import Acquisition
 from ._threads import Signal
@@ -92,6 +92,8 @@ class LockBase(ABC):
         self._table = session._table
         self._name = name
         self._value = as_bytes(value)
+        # Only `lead` sets this, because it stops its work on request.
+        self._can_hand_over = False
         # This object's acquisitions, and those whose `with` block is still open. Both are in order of arrival.
         self._acquisitions: list[Acquisition] = []
         self._blocks: list[Acquisition] = []
@@ -190,10 +192,17 @@ class LockBase(ABC):
         if loss := self._loss():
             raise loss
 
+    def _check_no_handover(self, failure: Exception | None = None) -> None:
+        """After the work of `lead` has ended, raise if it was asked to hand over and has not lost the lock."""
+        if self._table.handover.is_set() and self.protected:
+            raise HandoverError from failure
+
     def _check_grant(self, entry: Acquisition) -> None:
         """Raise unless a settled acquisition holds its lock now. Its caller may have woken long after the grant."""
         if entry.error:
             raise entry.error
+        if self._table.handover.is_set():
+            raise HandoverError
         if not self._session._is_protected:
             raise LostError(f"lock {self._name!r} may have expired since it was granted")
         if not is_under_lock():
@@ -206,6 +215,7 @@ class LockBase(ABC):
         if math.isnan(timeout):
             raise ValueError("the timeout must be a number of seconds")
         request = AcquireLock(name=self._core.key(self._name), value=self._value, no_wait=timeout <= 0)
+        request.can_hand_over = self._can_hand_over
         limit = self._core.timeout if request.no_wait else timeout
         entry = Acquisition(request, None, self._siblings)
         entry.lost.causes.append(lambda: self._core.is_inherited)

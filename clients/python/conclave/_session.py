@@ -30,12 +30,14 @@ from ._table import LockTable
 from ._threads import sleep, spawn, start_clean_up
 from ._turns import MIN_AVAILABLE_S
 from .v1.lock_session_pb2 import ClientProcess, LockSessionRequest, SessionStream, StartSession
-from .v1.session_pb2 import Beat, Open
+from .v1.session_pb2 import Beat, EndReason, Open
 
 # A response may have to wait behind a message for each lock.
 _ALLOWANCE_PER_LOCK_S = 0.001
 # The newest stream may be this many times slower than a superseded one.
 _LATENCY_MARGIN = 1.5
+# The timeline shows this as the cause of the end.
+_HANDED_OVER = (("conclave-end-reason-bin", EndReason(handed_over=True).SerializeToString()),)
 
 
 def _this_process() -> ClientProcess:
@@ -112,8 +114,9 @@ class Session(Closable):
             self._table.end("it was closed")
 
     def _revoke(self) -> None:
+        headers = _HANDED_OVER if self._table.handover.is_set() else ()
         with suppress(ConclaveError):
-            self._core.call("/etcdserverpb.Lease/LeaseRevoke", etcd.LeaseRevokeRequest(id=self.id))
+            self._core.call("/etcdserverpb.Lease/LeaseRevoke", etcd.LeaseRevokeRequest(id=self.id), headers)
 
     def _open(self, connection: Connection, metadata: Metadata, deadline: float) -> Stream:
         if self.ended:

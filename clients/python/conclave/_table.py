@@ -28,6 +28,7 @@ from ._threads import Condition, Signal
 from ._watchdog import Watchdog
 from .v1.lock_session_pb2 import (
     AcquireLock,
+    LeaveRequest,
     LockEvent,
     LockSessionRequest,
     LockSessionResponse,
@@ -65,7 +66,7 @@ class Acquisition:
     is_loss_polled: bool = False
     # The program has used neither `lost` nor a fenced write, whose users expect LostError at the end of a block.
     only_polls: bool = True
-    # Set when the lock is granted or the acquisition ends.
+    # Set when the lock is granted, or the acquisition ends or is asked to leave.
     settled: Signal = field(default_factory=Signal)
     # Set when the lock becomes unprotected or the acquisition ends.
     lost: Signal = field(default_factory=Signal)
@@ -87,6 +88,8 @@ class LockTable:
 
     def __init__(self, watchdog: Watchdog) -> None:
         self.ended = Signal()
+        # Set when an administrator asks the acquisition of `lead` to leave. `lead` then closes the session.
+        self.handover = Signal()
         self._last_id = 0
         self.mutex = Condition()
         self._watchdog = watchdog
@@ -145,6 +148,8 @@ class LockTable:
             for event in response.events:
                 if entry := self._entries.get(event.id):
                     self._apply(entry, event)
+            if response.HasField("leave"):
+                self._follow(response.leave)
             # In a busy process, each hand-off to another thread would use up some of the promised time.
             if response.HasField("status") and not response.status.ended:
                 self.extend(stream.asked_at + response.status.safe_ms / 1000)
@@ -204,6 +209,13 @@ class LockTable:
         if is_due and not entry.local_holder():
             entry.lost.causes.append(lambda: not self.protected)
             entry.token = entry.request.last.token
+            entry.settled.set()
+
+    def _follow(self, leave: LeaveRequest) -> None:
+        entry = self._entries.get(leave.id)
+        # The states differ if the request was meant for a waiter that has since been granted the lock.
+        if entry and entry.request.can_hand_over and entry.request.last.state == leave.state:
+            self.handover.set()
             entry.settled.set()
 
     def _apply(self, entry: Acquisition, event: LockEvent) -> None:

@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Literal, Self, Unpack, overload
@@ -18,9 +18,9 @@ from . import _client, _discovery, _keys, _lock, _service, _session, _watch
 from ._cancellation import acting_task, on_loop, run_until
 from ._client import core_of
 from ._core import Core, as_bytes, task_cancelled
-from ._errors import ClosedError, log
+from ._errors import ClosedError, HandoverError, log
 from ._interruption import PASSING_ERRORS, raise_interruption
-from ._lead import Backoff, LeadOptions, log_last_error, log_rejoining, resign, revoke_again
+from ._lead import Backoff, LeadOptions, log_handover, log_last_error, log_rejoining, resign, revoke_again
 from ._lock_base import Changes, LockBase
 from ._record import Instance
 from ._table import Acquisition
@@ -378,9 +378,11 @@ async def lead[T](
     """See `conclave.lead`. A loss cancels `work`. So does cancelling this call, which resigns once `work` has ended.
 
     `stop` only sets `guard.lost`, and lets `work` finish. Cancelling would not end a step that runs in a thread.
+    A handover ends `work` in the same way if there is a `stop`, and cancels it otherwise.
     """
     if not isinstance(stop, asyncio.Event | None):
         raise TypeError("conclave.aio.lead needs an asyncio.Event")
+    has_stop = stop is not None
     stop = stop or asyncio.Event()
     backoff = Backoff()
     pause = 0.0
@@ -401,11 +403,19 @@ async def lead[T](
                     term.push_async_callback(_resign, session._inner, stop, is_cancelled)
                     revoke_again(former)
                     former = session._inner
-                    guard = await Lock(session, election, value=value).acquire()
+                    lock = Lock(session, election, value=value)
+                    lock._can_hand_over = True
+                    guard = await lock.acquire()
                 if not stop.is_set():
-                    return await _run_until_lost(work, guard, stop, is_cancelled)
+                    with _passing_on_handover(guard, has_stop=has_stop):
+                        return await _run_until_lost(work, guard, stop, is_cancelled)
         except _InterruptedError:
             break
+        except HandoverError as handover:
+            log_handover(election, handover)
+            pause = 0.0
+            if is_cancelled():
+                raise asyncio.CancelledError from handover
         except PASSING_ERRORS as error:
             if stop.is_set() or is_cancelled():
                 log_last_error(election, error)
@@ -465,6 +475,15 @@ async def _resign(session: _session.Session, stop: asyncio.Event, is_cancelled: 
     await _wait(resigned, timeout)
 
 
+def _passing_on_handover(guard: Guard, *, has_stop: bool) -> AbstractContextManager[None]:
+    """Tell the work of a handover. Without a `stop`, it may never look at `guard.lost`, and so must be cancelled."""
+    handover = guard._table.handover
+    if not has_stop:
+        return handover.listening(guard._lost_signal().set)
+    guard.lost.causes.append(handover.is_set)
+    return handover.listening(on_loop(asyncio.get_running_loop(), guard.lost.set))
+
+
 async def _run_until_lost[T](
     work: Callable[[Guard], Awaitable[T]], guard: Guard, stop: asyncio.Event, is_cancelled: Callable[[], bool]
 ) -> T:
@@ -475,11 +494,17 @@ async def _run_until_lost[T](
             result = await run_until(guard._lost_signal(), lambda: work(guard))
     except asyncio.CancelledError:
         if not is_cancelled():
+            guard._check_no_handover()
             guard._check_never_lost()
         raise
     except Exception as failure:
-        raise_interruption(guard, failure, is_stopping=stop.is_set() or is_cancelled())
+        is_stopping = stop.is_set() or is_cancelled()
+        if not is_stopping:
+            guard._check_no_handover(failure)
+        raise_interruption(guard, failure, is_stopping=is_stopping)
         raise
+    if not stop.is_set():
+        guard._check_no_handover()
     guard._check_never_lost()
     return result
 

@@ -55,7 +55,7 @@ class ClientProcess(_message.Message):
     def __init__(self, host: _Optional[str] = ..., pid: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
 
 class AcquireLock(_message.Message):
-    __slots__ = ("id", "name", "value", "permits", "shared", "no_wait", "last", "etcd_key")
+    __slots__ = ("id", "name", "value", "permits", "shared", "no_wait", "last", "etcd_key", "can_hand_over")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,7 @@ class AcquireLock(_message.Message):
     NO_WAIT_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
     ETCD_KEY_FIELD_NUMBER: _ClassVar[int]
+    CAN_HAND_OVER_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: bytes
     value: bytes
@@ -72,7 +73,8 @@ class AcquireLock(_message.Message):
     no_wait: bool
     last: LockEvent
     etcd_key: bool
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., value: _Optional[bytes] = ..., permits: _Optional[int] = ..., shared: _Optional[bool] = ..., no_wait: _Optional[bool] = ..., last: _Optional[_Union[LockEvent, _Mapping]] = ..., etcd_key: _Optional[bool] = ...) -> None: ...
+    can_hand_over: bool
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., value: _Optional[bytes] = ..., permits: _Optional[int] = ..., shared: _Optional[bool] = ..., no_wait: _Optional[bool] = ..., last: _Optional[_Union[LockEvent, _Mapping]] = ..., etcd_key: _Optional[bool] = ..., can_hand_over: _Optional[bool] = ...) -> None: ...
 
 class ReleaseLock(_message.Message):
     __slots__ = ("id", "writes_completed")
@@ -83,18 +85,28 @@ class ReleaseLock(_message.Message):
     def __init__(self, id: _Optional[int] = ..., writes_completed: _Optional[bool] = ...) -> None: ...
 
 class LockSessionResponse(_message.Message):
-    __slots__ = ("events", "status", "max_request_bytes", "key_prefix", "others_safe_ms")
+    __slots__ = ("events", "status", "max_request_bytes", "key_prefix", "others_safe_ms", "leave")
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     MAX_REQUEST_BYTES_FIELD_NUMBER: _ClassVar[int]
     KEY_PREFIX_FIELD_NUMBER: _ClassVar[int]
     OTHERS_SAFE_MS_FIELD_NUMBER: _ClassVar[int]
+    LEAVE_FIELD_NUMBER: _ClassVar[int]
     events: _containers.RepeatedCompositeFieldContainer[LockEvent]
     status: _session_pb2.HoldResponse
     max_request_bytes: int
     key_prefix: bytes
     others_safe_ms: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, events: _Optional[_Iterable[_Union[LockEvent, _Mapping]]] = ..., status: _Optional[_Union[_session_pb2.HoldResponse, _Mapping]] = ..., max_request_bytes: _Optional[int] = ..., key_prefix: _Optional[bytes] = ..., others_safe_ms: _Optional[_Iterable[int]] = ...) -> None: ...
+    leave: LeaveRequest
+    def __init__(self, events: _Optional[_Iterable[_Union[LockEvent, _Mapping]]] = ..., status: _Optional[_Union[_session_pb2.HoldResponse, _Mapping]] = ..., max_request_bytes: _Optional[int] = ..., key_prefix: _Optional[bytes] = ..., others_safe_ms: _Optional[_Iterable[int]] = ..., leave: _Optional[_Union[LeaveRequest, _Mapping]] = ...) -> None: ...
+
+class LeaveRequest(_message.Message):
+    __slots__ = ("id", "state")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    id: int
+    state: LockEvent.State
+    def __init__(self, id: _Optional[int] = ..., state: _Optional[_Union[LockEvent.State, str]] = ...) -> None: ...
 
 class LockEvent(_message.Message):
     __slots__ = ("id", "state", "key", "token", "revision", "since_unix_ms", "code", "message")

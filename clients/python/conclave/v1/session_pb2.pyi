@@ -35,14 +35,16 @@ class Close(_message.Message):
     def __init__(self, reason: _Optional[_Union[EndReason, _Mapping]] = ...) -> None: ...
 
 class EndReason(_message.Message):
-    __slots__ = ("program_exited", "program_killed", "failed_check")
+    __slots__ = ("program_exited", "program_killed", "failed_check", "handed_over")
     PROGRAM_EXITED_FIELD_NUMBER: _ClassVar[int]
     PROGRAM_KILLED_FIELD_NUMBER: _ClassVar[int]
     FAILED_CHECK_FIELD_NUMBER: _ClassVar[int]
+    HANDED_OVER_FIELD_NUMBER: _ClassVar[int]
     program_exited: str
     program_killed: str
     failed_check: str
-    def __init__(self, program_exited: _Optional[str] = ..., program_killed: _Optional[str] = ..., failed_check: _Optional[str] = ...) -> None: ...
+    handed_over: bool
+    def __init__(self, program_exited: _Optional[str] = ..., program_killed: _Optional[str] = ..., failed_check: _Optional[str] = ..., handed_over: _Optional[bool] = ...) -> None: ...
 
 class HoldResponse(_message.Message):
     __slots__ = ("header", "session", "beat", "safe_ms", "ended")
