@@ -176,6 +176,24 @@ interface LockEntry {
   truncated?: boolean;
 }
 
+interface Candidate {
+  token: Int64;
+  host?: string;
+}
+
+type HandOverOutcome =
+  | "READY"
+  | "ASKED_WAITERS"
+  | "ASKED_HOLDER"
+  | "GRANTING"
+  | "DONE"
+  | "NOT_HELD"
+  | "NO_WAITER"
+  | "NO_SUCCESSOR"
+  | "AMBIGUOUS_HOST"
+  | "OTHER_HOLDER"
+  | "CANNOT_ASK";
+
 interface Moment {
   revision?: Int64;
   time_ms?: Int64;
@@ -338,6 +356,7 @@ interface Responses {
   RoleGet: { perm?: Permission[] };
   UserOptions: { no_password?: boolean };
   LeaseGrant: { ID: Int64 };
+  HandOver: { outcome: HandOverOutcome; holder?: Candidate; others?: Candidate[]; reason?: string };
   Deregister: unknown;
   EditZnode: unknown;
   LeaseRevoke: unknown;

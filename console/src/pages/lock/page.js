@@ -13,6 +13,7 @@ import { useState } from "../../vendor/hooks.js";
 import { useTimeline } from "../timeline/card.js";
 import { isLockKey, lockLink, lockNameOf, owner, since } from "./cells.js";
 import { consulCard } from "./consul.js";
+import { useHandover } from "./handover.js";
 import { consulRelease, queueRelease, ReleaseDialog } from "./release.js";
 import { useZnodeLocks } from "./zookeeper.js";
 
@@ -25,6 +26,7 @@ export function LockPage({ params }) {
   const timeline = useTimeline(name, { service: false });
   const znodeLocks = useZnodeLocks("lock", params, name);
   const { mayWrite } = usePermissions();
+  const handover = useHandover(name, query.invalidate);
 
   // The dialog keeps the holder for which it was opened, even if the lock changes hands.
   const [chosen, choose] = useState(/** @type {Release | undefined} */ (undefined));
@@ -53,7 +55,8 @@ export function LockPage({ params }) {
     const isUnknown = !lock && !consulLocks && !znodeLocks.mayHaveLocks;
     return [
       isUnknown && spellingHint(name),
-      (lock || isUnknown) && html`<${Card} title="Queue">${queueTable(lock, releaseButton)}<//>`,
+      (lock || isUnknown) &&
+        html`<${Card} title="Queue" actions=${handover.button(lock)}>${queueTable(lock, releaseButton)}<//>`,
       lock && nestedLocksCard(lock),
       consulLocks,
     ];
@@ -64,6 +67,7 @@ export function LockPage({ params }) {
   return html`
     ${pageHeader(showBytes(name || "/"), breadcrumbs([{ label: "All locks and elections", href: link("locks") }]), keys)}
     ${hasReleased && notice("good", "The lock was released. Its former holder may still be working.")}
+    ${handover.view}
     ${whenLoaded(query, content)}
     ${znodeLocks.card}
     ${!isOnlyZnode && timeline.card}

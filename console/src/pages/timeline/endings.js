@@ -18,7 +18,7 @@ const LISTED_NAMES = 20;
 
 /** @type {(ending?: Ending) => Tone} */
 export function endingTone({ cause } = {}) {
-  if (!cause || cause === "RELEASED") return "neutral";
+  if (!cause || ["RELEASED", "HANDED_OVER"].includes(cause)) return "neutral";
   return ["PROGRAM_EXITED", "DELETED", "RESTORE"].includes(cause) ? "warning" : "bad";
 }
 
