@@ -46,7 +46,7 @@ async fn elect_leader(address: SocketAddr) -> Result<Session> {
 }
 
 fn locks_as_json(shell: &Shell, name: &str) -> Result<Vec<Value>> {
-    let lines = shell.run(&format!("conclavectl locks {name} -w json"))?;
+    let lines = shell.run(&format!("conclavectl locks {name} -w json 2>/dev/null"))?;
     Ok(lines.lines().map(serde_json::from_str).collect::<Result<_, _>>()?)
 }
 
@@ -94,7 +94,7 @@ async fn locks_names_the_first_of_each_zookeeper_recipe_and_no_holder() -> Resul
     shell.prints("conclavectl lock /kazoo -- conclavectl locks /kazoo", "do not exclude each other")?;
 
     session.succeed(&request::empty(Opcode::CloseSession)).await?;
-    assert_eq!(shell.run("conclavectl locks")?, "No lock was found.\n");
+    shell.prints("conclavectl locks", "No lock was found.")?;
     Ok(())
 }
 
