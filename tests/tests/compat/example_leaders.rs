@@ -227,7 +227,9 @@ async fn rolling_restart_with_a_password(kind: Kind, example: (&Path, &'static s
     race.wait_for_standby().await?;
 
     for n in 0..3 {
-        cluster.stop(n).await?;
+        // `Cluster::stop` requires the exit code 0, but etcd ends by the signal.
+        let mut server = cluster.members[n].server.take().context("the member is not running")?;
+        tokio::task::spawn_blocking(move || server.stop()).await??;
         cluster.start_member(n).await?;
     }
     // Every member has forgotten the leader's token.
