@@ -136,13 +136,14 @@ fn rewrites(method: Method, max_request_bytes: u64) -> Option<(Rewrite, Rewrite)
             rewrite(|namespace, request: &mut election::LeaderRequest| namespace.prefix_name(&mut request.name)),
             rewrite(|namespace, response: &mut election::LeaderResponse| namespace.strip_all(&mut response.kv)),
         ),
-        Method::AdminHandOver => (
-            rewrite(|namespace, request: &mut admin::HandOverRequest| namespace.prefix_key(&mut request.name)),
-            unchanged(),
-        ),
+        Method::AdminHandOver => (rewrite(prefix_handover), unchanged()),
         Method::InspectTimeline => timeline_rewrites(),
         _ => return None,
     })
+}
+
+fn prefix_handover(namespace: &Namespace, request: &mut admin::HandOverRequest) {
+    namespace.prefix_key(&mut request.name);
 }
 
 fn timeline_rewrites() -> (Rewrite, Rewrite) {
