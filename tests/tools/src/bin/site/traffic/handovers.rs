@@ -26,6 +26,8 @@ use crate::servers::ETCD_PORT;
 const LOCK: &str = "web-leader";
 const CANDIDATES: u8 = 3;
 const MAX_MEDIAN_GAP: Duration = Duration::from_millis(300);
+/// A request's limit. HAProxy retries the requests of one change for that long, and the next change would fail them.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 /// A program's run, in seconds since the epoch.
 struct Run {
@@ -38,6 +40,7 @@ struct Run {
 /// A change of the leader.
 struct Change {
     began: SystemTime,
+    leader: SocketAddr,
     /// The successor that a handover named. A planned stop has none.
     chosen: Option<SocketAddr>,
 }
@@ -100,7 +103,7 @@ impl<'a> Candidates<'a> {
         eventually("a leader", async || Ok(self.runs()?.get(changes).context("none has started")?.address)).await
     }
 
-    /// Hands over to a random standby, or else stops the leader. Then lets the old leader stand by.
+    /// Hands over to a random standby, or else stops the leader.
     async fn replace(&mut self, leader: SocketAddr, is_handover: bool) -> Result<Change> {
         let position = self.running.iter().position(|(address, _)| *address == leader).context("no such leader")?;
         let (_, process) = self.running.remove(position);
@@ -117,8 +120,7 @@ impl<'a> Candidates<'a> {
         }
         process.exit_status().await?;
 
-        self.start(leader).await?;
-        Ok(Change { began, chosen })
+        Ok(Change { began, leader, chosen })
     }
 }
 
@@ -126,11 +128,15 @@ impl<'a> Candidates<'a> {
 pub(super) async fn measure(site: Site<'_>, count: usize) -> Result<()> {
     let mut candidates = Candidates::deploy(site).await?;
     let caller = Route::Haproxy.start(site)?;
-    let mut changes = Vec::new();
+    let mut changes = Vec::<Change>::new();
     loop {
         let leader = candidates.leader_after(changes.len()).await?;
         caller.wait_until_it_reaches(&BTreeSet::from([leader.to_string()])).await?;
-        let pause = Duration::from_millis(rand::random_range(0..1_000));
+        // An earlier start would compete with the new leader's for the CPU.
+        if let Some(last) = changes.last() {
+            candidates.start(last.leader).await?;
+        }
+        let pause = SETTLING_TIME + Duration::from_millis(rand::random_range(0..1_000));
         delay(pause, "a change comes at any time between two of HAProxy's lookups").await;
 
         if changes.len() == count + count / 2 {
