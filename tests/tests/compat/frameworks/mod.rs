@@ -21,6 +21,8 @@ use conclave_tests::{
     zookeeper::add_listener,
 };
 
+use crate::applications::await_status;
+
 const MEMBERS: [usize; 3] = [0, 1, 2];
 /// How long each member stays down. This outlasts go-zero's lease, Spring's check interval and the page's session.
 const OUTAGE: Duration = Duration::from_secs(15);
@@ -119,7 +121,7 @@ impl Site {
             }
 
             self.cluster.start_member(stopped).await?;
-            self.cluster.caught_up().await?;
+            await_status(self.cluster.members[stopped].client, "/readyz", 200)?;
         }
         Ok(())
     }
