@@ -38,7 +38,7 @@ fn the_agents_own_refusals_reach_its_log_and_doctor() -> Result<()> {
 
     machine.register(&json!({ "Name": "mended" }))?;
     ensure!((0..4).any(|id| machine.register(&json!({ "Name": "surplus", "ID": id.to_string() })).is_err()));
-    agent.until("raise the quota or limit")?;
+    agent.until("has reached --registry-max-instances")?;
     await_doctor(&member.server, &[], &["scripted", "surplus"], &["mended"])
 }
 
