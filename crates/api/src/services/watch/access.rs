@@ -15,7 +15,7 @@ use std::{borrow::Cow, cell::OnceCell, collections::BTreeSet, sync::Arc};
 use conclave_state::{
     auth::PermittedRanges,
     error::Error,
-    state::{self, Request},
+    state,
     watch::{Frame, Input},
 };
 use conclave_wire::{conclave::raft::v1::Caller, etcdserverpb::WatchResponse};
@@ -135,7 +135,8 @@ fn valid_caller(api: &Api, metadata: &Metadata) -> Option<Caller> {
     metadata.credential.get()?;
     let view = api.handle.read_view();
     let caller = api.caller(&view, metadata).ok().flatten()?;
-    state::authorize(&view.view, Some(&caller), &Request::AnyUser).is_ok().then_some(caller)
+    // This fails for a deleted user, and for a signed token of an old auth revision.
+    state::readable_ranges(&view.view, Some(&caller)).is_ok().then_some(caller)
 }
 
 #[derive(Default)]
