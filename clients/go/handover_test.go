@@ -22,7 +22,7 @@ import (
 
 type fields = map[string]any
 
-// election has candidates that run Lead, and an administrator who calls the console's API.
+// election has candidates that run Lead, and an administrator that calls the console's API.
 type election struct {
 	*testing.T
 	ctx      context.Context
@@ -119,13 +119,16 @@ func TestAHandoverWaitsForTheWorkAndEveryCandidateRejoins(t *testing.T) {
 	t.Parallel()
 	e := newElection(t)
 	causes, mayEnd, saved := make(chan error, 2), make(chan struct{}), make(chan error, 2)
+	began := make(chan struct{}, 1)
 	first := e.join(e.ctx, "first", func(ctx context.Context, lock *Lock) error {
+		notify(began)
 		<-ctx.Done()
 		causes <- context.Cause(ctx)
 		<-mayEnd
 		saved <- lock.Write(e.ctx, clientv3.OpPut(t.Name()+"-checkpoint", "7"))
 		return ctx.Err()
 	})
+	receive(e, began)
 	var hasSkippedLed atomic.Bool
 	e.join(e.ctx, "skipped", func(ctx context.Context, lock *Lock) error {
 		hasSkippedLed.Store(true)
