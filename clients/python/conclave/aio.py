@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Literal, Self, Unpack, overload
@@ -407,8 +407,7 @@ async def lead[T](
                     lock._can_hand_over = True
                     guard = await lock.acquire()
                 if not stop.is_set():
-                    with _passing_on_handover(guard, has_stop=has_stop):
-                        return await _run_until_lost(work, guard, stop, is_cancelled)
+                    return await _run_until_lost(work, guard, stop, is_cancelled, has_stop=has_stop)
         except _InterruptedError:
             break
         except HandoverError as handover:
@@ -475,23 +474,22 @@ async def _resign(session: _session.Session, stop: asyncio.Event, is_cancelled: 
     await _wait(resigned, timeout)
 
 
-def _passing_on_handover(guard: Guard, *, has_stop: bool) -> AbstractContextManager[None]:
-    """Tell the work of a handover. Without a `stop`, it may never look at `guard.lost`, and so must be cancelled."""
-    handover = guard._table.handover
-    if not has_stop:
-        return handover.listening(guard._lost_signal().set)
-    guard.lost.causes.append(handover.is_set)
-    return handover.listening(on_loop(asyncio.get_running_loop(), guard.lost.set))
-
-
 async def _run_until_lost[T](
-    work: Callable[[Guard], Awaitable[T]], guard: Guard, stop: asyncio.Event, is_cancelled: Callable[[], bool]
+    work: Callable[[Guard], Awaitable[T]],
+    guard: Guard,
+    stop: asyncio.Event,
+    is_cancelled: Callable[[], bool],
+    *,
+    has_stop: bool,
 ) -> T:
-    guard.lost.causes.append(stop.is_set)
+    handover = guard._table.handover
+    guard.lost.causes += [stop.is_set, handover.is_set]
+    # Without a `stop`, the work may never look at `guard.lost`, so a handover must cancel it.
+    cancelling_handover = Signal() if has_stop else handover
     try:
-        with _when_set(stop, guard.lost.set):
-            # Unlike `guard.lost`, the signal ignores `stop`.
-            result = await run_until(guard._lost_signal(), lambda: work(guard))
+        with _when_set(stop, guard.lost.set), handover.listening(on_loop(asyncio.get_running_loop(), guard.lost.set)):
+            # Unlike `guard.lost`, the signal ignores `stop` and a handover.
+            result = await run_until(guard._lost_signal(), lambda: work(guard), cancelling_handover)
     except asyncio.CancelledError:
         if not is_cancelled():
             guard._check_no_handover()

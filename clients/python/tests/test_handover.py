@@ -201,3 +201,35 @@ class HandoverTest(SessionTestCase):
         candidate = asyncio.create_task(aio.lead(self.client, "lock", work, ttl=60))
         await asyncio.wait([candidate], timeout=TIMEOUT_S)
         self.assertEqual((candidate.cancelled(), len(terms)), (True, 1))
+
+    async def test_a_handover_and_a_cancellation_leave_the_clean_up_alone_but_a_third_cause_ends_it(self) -> None:
+        async def is_cleaned_up(*causes: str) -> bool:
+            guards: asyncio.Queue[aio.Guard] = asyncio.Queue()
+            is_cleaning, may_end, has_ended = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+            async def work(guard: aio.Guard) -> None:
+                guards.put_nowait(guard)
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    is_cleaning.set()
+                    await may_end.wait()
+                    has_ended.set()
+
+            candidate = asyncio.create_task(aio.lead(self.client, "lock", work, ttl=60))
+            guard = await guards.get()
+            actions = {"ask": lambda: ask(guard), "cancel": candidate.cancel, "lose": guard._lost_signal().set}
+            for cause in causes:
+                actions[cause]()
+                await is_cleaning.wait()
+                await aio.leader(self.client, "lock")  # Lets the event loop deliver any cancellation.
+            may_end.set()
+            await asyncio.wait([candidate])
+            self.assertTrue(candidate.cancelled(), causes)
+            return has_ended.is_set()
+
+        async with asyncio.timeout(TIMEOUT_S):
+            self.assertTrue(await is_cleaned_up("ask", "cancel", "ask"))
+            self.assertTrue(await is_cleaned_up("cancel", "ask"))
+            self.assertFalse(await is_cleaned_up("ask", "cancel", "cancel"))
+            self.assertFalse(await is_cleaned_up("ask", "cancel", "lose"))
