@@ -10,6 +10,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -38,7 +39,9 @@ func newElection(t *testing.T, options ...grpc.DialOption) election {
 // join starts a candidate, and returns the result of its Lead once its key is in the queue.
 func (e election) join(ctx context.Context, value string, work func(context.Context, *Lock) error) <-chan error {
 	result := make(chan error, 1)
-	go func() { result <- Lead(ctx, e.client, e.Name(), value, Options{TTL: time.Minute}, work) }()
+	var candidate sync.WaitGroup
+	candidate.Go(func() { result <- Lead(ctx, e.client, e.Name(), value, Options{TTL: time.Minute}, work) })
+	e.Cleanup(candidate.Wait)
 	eventually(e.T, func(ctx context.Context) (any, error) {
 		if values, _, err := e.queue(ctx); !slices.Contains(values, value) {
 			return nil, errors.Join(fmt.Errorf("the queue is %v", values), err)
@@ -124,7 +127,10 @@ func TestAHandoverWaitsForTheWorkAndEveryCandidateRejoins(t *testing.T) {
 		notify(began)
 		<-ctx.Done()
 		causes <- context.Cause(ctx)
-		<-mayEnd
+		select {
+		case <-mayEnd:
+		case <-e.ctx.Done():
+		}
 		saved <- lock.Write(e.ctx, clientv3.OpPut(t.Name()+"-checkpoint", "7"))
 		return ctx.Err()
 	})

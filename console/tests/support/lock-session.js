@@ -53,6 +53,10 @@ export const lockAs = (member, token, name, client, value = "", permits = 1) =>
 /** Campaigns as a leader loop does. The test decides when it follows a request to leave. */
 export async function leadAs(member, token, name, host) {
   const { stream, frames } = await acquire(member, token, name, { host, pid: 4121, program: "scheduler" }, { 9: 1 });
+  // A member asks no client whose heartbeats have stopped.
+  let number = 0;
+  const heartbeats = setInterval(() => stream.write(grpcFrame({ 2: { 1: ++number } })), 250).unref();
+  stream.on("close", () => clearInterval(heartbeats));
   return {
     isAsked: () => frames.some((frame) => frame[0] >> 3 === LEAVE_FIELD),
     leave: () => stream.write(grpcFrame({ 3: { 1: { 4: 1 } } })),
