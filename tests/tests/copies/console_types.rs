@@ -73,7 +73,9 @@ impl Declarations {
     }
 
     fn check_enum(&self, declared: &str, enumeration: &EnumDescriptor) -> Result<()> {
-        let union = between(&self.source, &format!("type {declared} = "), ";").unwrap_or(declared);
+        let union = between(&self.source, &format!("type {declared} ="), ";").unwrap_or(declared);
+        // A union that spans several lines begins with a bar.
+        let union = union.trim().trim_start_matches('|');
         let listed: BTreeSet<_> = union.split('|').map(|value| value.trim().trim_matches('"').to_owned()).collect();
 
         // JSON omits a field whose value is zero.
