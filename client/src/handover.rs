@@ -214,6 +214,16 @@ mod tests {
     }
 
     #[test]
+    fn an_ambiguous_host_lists_its_tokens_and_stays_text() {
+        let others = [4, 6].map(|token| Candidate { token, host: "a\nb".to_owned(), pid: 7 }).into();
+        let found = HandOverResponse { outcome: Outcome::AmbiguousHost.into(), others, ..Default::default() };
+
+        let text = describe_refusal("web", &Successor::Host("a\nb".to_owned()), &found);
+
+        assert!(text.ends_with(r"by its token: a\nb (pid 7, token 4), a\nb (pid 7, token 6)"), "{text}");
+    }
+
+    #[test]
     fn a_failure_says_whether_the_holder_was_asked() {
         use Outcome::{AskedHolder, AskedWaiters, CannotAsk, NoSuccessor, OtherHolder};
         for (outcomes, expected) in [

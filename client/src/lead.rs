@@ -23,8 +23,8 @@ use crate::{
     store::{cancel_on, until_protected},
 };
 
-/// Limits how long a handover waits for the tasks of dropped work, because an application may keep a [`Leader`] for good.
-const MAX_TASK_WAIT: Duration = Duration::from_secs(10);
+/// The time after which a handover warns that it still waits for the tasks of dropped work.
+const TASK_WARNING_DELAY: Duration = Duration::from_secs(10);
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Client {
@@ -119,8 +119,8 @@ impl LeaderLatch {
     /// When leadership may have been lost, `work` is dropped at its next await and the candidate campaigns again. It
     /// also campaigns again if `work` returns after such a loss.
     ///
-    /// A [handover](Client::hand_over) drops `work` too. The candidate then waits for up to 10 s until the tasks that `work`
-    /// has spawned have dropped the [`Leader`], resigns, and campaigns again.
+    /// A [handover](Client::hand_over) drops `work` too. The candidate then waits until every clone of the [`Leader`] is
+    /// dropped, as by the tasks that `work` has spawned. Only then does it resign, and campaign again.
     ///
     /// # Errors
     /// The first permanent error, as in [`Client::with_session`]. While a quota refuses the candidacy, this logs
@@ -270,8 +270,11 @@ async fn drop_at_handover<T>(leader: Arc<Leader>, work: impl Future<Output = Res
     if let Some(outcome) = cancel_on(leader.guard().session().asked_to_leave(), work).await {
         return outcome;
     }
-    let give_up_at = Instant::now() + MAX_TASK_WAIT;
-    while Arc::strong_count(&leader) > OWN_REFERENCES && Instant::now() < give_up_at {
+    let mut warn_at = Some(Instant::now() + TASK_WARNING_DELAY);
+    while Arc::strong_count(&leader) > OWN_REFERENCES {
+        if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
+            tracing::warn!("the handover waits until the application has dropped every clone of the Leader");
+        }
         sleep(TASK_POLL_INTERVAL).await;
     }
     Err(Error::SessionLost)

@@ -107,6 +107,8 @@ pub(crate) struct Handover {
     /// The lock or election
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub(crate) name: String,
+    #[arg(hide = true)]
+    pub(crate) args: Vec<String>,
     /// Host of the successor, as `locks NAME` shows it [default: the first standby]
     #[arg(long, value_name = "HOST", value_parser = NonEmptyStringValueParser::new())]
     pub(crate) to: Option<String>,

@@ -74,8 +74,7 @@ pub(super) async fn run(globals: &Globals, mut args: Lock) -> Result<(), Failure
 
     let deadline = wait_limit(&args).map_or(Deadline::NEVER, Deadline::after);
     let open_session = async || Holder::with_stop(&invocation, args.ttl, stop.subscribe()?, deadline).await;
-    // A script that limits its wait runs a job, and is no standby.
-    let can_hand_over = !words.is_empty() && wait_limit(&args).is_none();
+    let can_hand_over = is_standby(&args, words);
     let mut holder = Holder { readiness, can_hand_over, ..outlast_outage(&args, &stop, deadline, open_session).await? };
     let done = async {
         if reports_readiness {
@@ -112,6 +111,14 @@ fn health_check(args: &Lock, registration: Option<&ServiceInstance>) -> Result<O
         return Err(Failure::bad_args("the options of a check need --check, here or on a nested registration"));
     }
     Ok(None)
+}
+
+/// Whether this command can take part in a handover. A script that limits its wait runs a job, and a successor without
+/// a program would stop the holder in vain.
+fn is_standby(args: &Lock, words: &[OsString]) -> bool {
+    !words.is_empty()
+        && wait_limit(args).is_none()
+        && program::check_executable(&words[args.supervision.named_word..]).is_ok()
 }
 
 fn wait_limit(args: &Lock) -> Option<Duration> {

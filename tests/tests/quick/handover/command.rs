@@ -7,7 +7,7 @@ use conclave_client::{Keys, Successor, admin::Access};
 use conclave_tests::{
     client::{Client, TIMEOUT, wait_for_keys},
     drop_in::Started,
-    process::{Kind, Options, Server, free_ports},
+    process::{Kind, Options, Process, Server, free_ports},
 };
 use conclave_wire::v3lockpb::LockRequest;
 use rustix::process::Signal;
@@ -35,7 +35,7 @@ async fn a_refusal_says_why_and_changes_nothing() -> Result<()> {
     for (flags, code, text) in [
         (String::new(), 1, cannot_be_asked.clone()),
         (format!("--to-token={}", standby.token), 1, cannot_be_asked),
-        (format!("--to={host}"), 1, format!("name one by its token: {host} (pid {}, token", job.process.id())),
+        ("app-2".to_owned(), 128, "write --to=app-2".to_owned()),
         ("--to=elsewhere".to_owned(), 1, format!(r#"no client on "elsewhere" waits for "l"; the waiters are {host}"#)),
         ("--to-token=999".to_owned(), 1, "no client with the token 999 waits".to_owned()),
         ("--to=".to_owned(), 1, "--to".to_owned()),
@@ -51,6 +51,22 @@ async fn a_refusal_says_why_and_changes_nothing() -> Result<()> {
         leaving.process.exit_status().await?;
     }
     machine.expect("handover l", 1, &format!("the client with the token {} cannot be asked", tokens[3])).await?;
+    assert_eq!(machine.wait_for_step("a start").await?, "a start");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_standby_whose_program_is_missing_is_no_successor() -> Result<()> {
+    let (_server, machine) = start().await?;
+    let mut newest = machine.candidate("a", "").await?.token;
+    for words in ["-- ./typo", r#"-- "$CTL" service register web 127.0.0.1:1 -- ./typo"#] {
+        let mut standby =
+            Process::spawn_logged(&mut machine.command(&format!("lock l {words}"))?, &machine.path("log"))?;
+        newest = machine.wait_for_candidate_after(newest).await?;
+
+        machine.expect("handover l", 1, "cannot be asked").await?;
+        standby.stop(TIMEOUT)?;
+    }
     assert_eq!(machine.wait_for_step("a start").await?, "a start");
     Ok(())
 }

@@ -4,7 +4,10 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::{Client, Error, Leader, Options, Successor};
-use conclave_tests::client::{TIMEOUT, in_time};
+use conclave_tests::{
+    client::{TIMEOUT, in_time},
+    delay::delay,
+};
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinHandle,
@@ -98,6 +101,16 @@ async fn lead_until_resigns_after_its_work_has_returned_and_campaigns_again() ->
 
 #[tokio::test]
 async fn lead_drops_its_work_and_waits_for_the_tasks_that_have_the_leader() -> Result<()> {
+    hand_over_from_task(Duration::ZERO).await
+}
+
+#[tokio::test]
+#[ignore = "long: the task outlasts the session's TTL"]
+async fn lead_waits_for_a_slow_task_without_a_limit() -> Result<()> {
+    hand_over_from_task(Duration::from_secs(12)).await
+}
+
+async fn hand_over_from_task(step_time: Duration) -> Result<()> {
     let (_server, machine) = start().await?;
     let mut a = Loop::start(&machine.client, Method::Lead);
     let Term { leader, mut finish } = a.next_term().await?;
@@ -107,6 +120,7 @@ async fn lead_drops_its_work_and_waits_for_the_tasks_that_have_the_leader() -> R
 
     ensure_still_holds(&machine.client, Successor::FirstWaiter).await?;
     in_time("the work's end", finish.closed()).await?;
+    delay(step_time, "the task finishes its step").await;
     ensure!(leader.should_stop() && machine.holder().await?.create_revision == token);
     drop(leader);
 

@@ -42,13 +42,14 @@ async fn the_chosen_standby_starts_only_after_the_holders_program_has_ended() ->
     let to_c = format!("handover l --to-token={}", c.token);
     let rival = async {
         machine.wait_for_step("a term").await?;
-        let still_holds = format!(r#"{host} was asked, but still holds "l"; it may yet step down"#);
+        let still_holds =
+            format!(r#"{host} was asked, but still holds "l"; it may yet step down"#) + "\nHint:  If its work";
         machine.expect("handover l --wait=1s", 1, &still_holds).await?;
         assert_eq!(machine.holder().await?.create_revision, a.token);
         machine.wait_for_candidate_after(c.token).await?;
         Ok(fs::remove_file(machine.path("busy"))?)
     };
-    let now_holds = format!(r#"{host} now holds "l""#);
+    let now_holds = format!(r#"{host} (pid {}) now holds "l""#, c.process.id());
     tokio::select! {
         done = async { tokio::try_join!(machine.expect(&to_c, 0, &now_holds), rival) } => done.map(drop)?,
         unready = stay_ready(probe) => unready?,
@@ -61,7 +62,7 @@ async fn the_chosen_standby_starts_only_after_the_holders_program_has_ended() ->
     machine.expect(&to_c, 0, &format!(r#"{host} already holds "l""#)).await?;
 
     // The waiter that was passed over is still a candidate.
-    machine.expect(&format!("handover l --to={host}"), 0, &now_holds).await?;
+    machine.expect("handover l", 0, "now holds").await?;
     machine.wait_for_step("c end\nb start").await?;
     let log = b.process.output()?;
     ensure!(!log.contains("reconnecting") && !log.contains("expired"), "{log}");
