@@ -178,6 +178,8 @@ impl ApiRuntime {
 
     /// Answers another member's query, as the peer port would.
     pub(super) fn answer(&self, query: PeerQuery) {
+        // The directory reads the runtime's clock.
+        let _entered = self.runtime.enter();
         // This fails only if the query has timed out.
         let _ = query.reply.send(self.lock_clients.answer(query.query, &query.keys));
     }

@@ -22,7 +22,11 @@ use conclave_wire::conclave::{
 };
 use futures::future::join_all;
 
-use crate::{Api, lock_session::leave_requests::LeaveRequests, services::session::HeldSession};
+use crate::{
+    Api,
+    lock_session::leave_requests::LeaveRequests,
+    services::{last_heartbeat::LastHeartbeat, session::HeldSession},
+};
 
 const MAX_TEXT_BYTES: usize = 255;
 /// Bounds the work of a query.
@@ -45,6 +49,8 @@ pub enum LockQuery {
 pub(crate) struct LeaveAddress {
     pub(crate) stream: Arc<LeaveRequests>,
     pub(crate) acquisition: u64,
+    /// Shows whether the client is still there to read them.
+    pub(crate) last_heartbeat: Arc<LastHeartbeat>,
 }
 
 #[derive(Debug)]
@@ -73,11 +79,14 @@ impl LockDirectory {
             }
 
             let (_, Revision(token)) = *key;
+            let last_heartbeat = entry.leave_address.as_ref().map(|address| &*address.last_heartbeat);
             Some(LockClient {
                 token,
                 holds: entry.holds,
                 since_unix_ms: entry.since_unix_ms,
                 can_hand_over: entry.leave_address.is_some(),
+                silent_ms: last_heartbeat.map_or(0, LastHeartbeat::silent_ms),
+                overdue: last_heartbeat.is_some_and(LastHeartbeat::is_overdue),
                 ..LockClient::clone(&entry.client)
             })
         };

@@ -362,9 +362,12 @@ impl Acquisition {
     }
 
     fn update_listing(&mut self, waiter: &WaiterKey) {
-        let Context { api, client, leave_requests, .. } = &*self.context;
-        let leave_address =
-            self.can_hand_over.then(|| LeaveAddress { stream: Arc::clone(leave_requests), acquisition: self.id });
+        let Context { api, client, leave_requests, last_heartbeat, .. } = &*self.context;
+        let leave_address = self.can_hand_over.then(|| LeaveAddress {
+            stream: Arc::clone(leave_requests),
+            acquisition: self.id,
+            last_heartbeat: Arc::clone(last_heartbeat),
+        });
         let since_unix_ms = self.since_unix_ms();
         let listing = self.listing.get_or_insert_with(|| api.inspector.lock_clients.listing(client, waiter.revision));
         listing.update(self.is_held, since_unix_ms, leave_address);

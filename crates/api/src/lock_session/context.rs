@@ -28,7 +28,7 @@ use crate::{
     Api,
     inspect::lock_clients,
     pipeline::{metadata::Metadata, note},
-    services::session::HeldSession,
+    services::{last_heartbeat::LastHeartbeat, session::HeldSession},
     wait_queue::{
         errors::{RETRY_DELAY, has_unknown_outcome},
         waiter_key,
@@ -59,6 +59,7 @@ pub(super) struct Context {
     /// Describes the client process to administrators who inspect locks.
     pub(super) client: Arc<LockClient>,
     pub(super) leave_requests: Arc<LeaveRequests>,
+    pub(super) last_heartbeat: Arc<LastHeartbeat>,
     /// The keys of the running acquisitions, which the sweep spares.
     pub(super) keys_in_use: RefCell<BTreeSet<Bytes>>,
     /// The releases that have not committed, numbered in order of arrival. A number is added when the client's request
@@ -96,6 +97,7 @@ impl Context {
             key_prefix: Bytes::copy_from_slice(&start.key_prefix),
             client: Arc::new(lock_clients::describe(session, &start.process.clone().unwrap_or_default())),
             leave_requests: Arc::default(),
+            last_heartbeat: session.last_heartbeat(),
             keys_in_use: RefCell::default(),
             pending_releases: watch::Sender::new(BTreeSet::from_iter(is_resumed.then_some(FIRST_SWEEP))),
             offered_release: RefCell::default(),

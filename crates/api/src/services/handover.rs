@@ -3,6 +3,8 @@
 //! The handler reads the queue, and asks all members for its clients. [`HandoverStep`] then chooses whom to ask to
 //! leave. The handler proposes nothing, so a key goes only when its own client releases it.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use conclave_state::{
     error::Code,
@@ -17,6 +19,7 @@ use conclave_wire::{
     },
     etcdserverpb::DeleteRangeRequest,
 };
+use tokio::time::{Instant, sleep};
 
 use crate::{
     Api,
@@ -27,6 +30,10 @@ use crate::{
 };
 
 const MAX_QUEUE_KEYS: usize = 1_000;
+/// With the default times of sessions, a silent successor is overdue before this. A long session may have no heartbeat
+/// in that time, and then counts as alive.
+const MAX_HEARTBEAT_WAIT: Duration = Duration::from_secs(3);
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const QUEUE_TOO_LONG: Status =
     Status::new(Code::FailedPrecondition, "conclave: a lock with more than 1000 keys cannot be handed over");
@@ -42,11 +49,7 @@ pub(crate) async fn hand_over(api: &Api, message: Bytes, metadata: Metadata) -> 
     let header = Some(api.header(store.position.revision, api.handle.status().term));
     let mut queue = api.readers.run(move || read_queue(&store, &prefix)).await??;
 
-    let mut clients = ask_members(api, LockQuery::Find, &Vec::from_iter(queue.iter().map(key_id))).await;
-    for contender in &mut queue {
-        contender.client = clients.remove(&key_id(contender));
-    }
-
+    add_clients(api, &request, &mut queue).await;
     let step = carry_out(api, HandoverStep::choose(&request, &queue)).await;
     Ok(codec::encode(&HandOverResponse {
         header,
@@ -87,6 +90,25 @@ fn read_queue(store: &ReadView, prefix: &Bytes) -> Result<Vec<Contender>, Status
 
     queue.sort_by_key(|contender| contender.token);
     Ok(queue)
+}
+
+/// Asks the members for the queue's clients. Before a handover begins, this also waits for a new heartbeat of the
+/// successor, because one that has just frozen or lost its machine still looks connected.
+async fn add_clients(api: &Api, request: &HandOverRequest, queue: &mut [Contender]) {
+    let keys: Vec<_> = queue.iter().map(key_id).collect();
+    let began = Instant::now();
+    loop {
+        let waited_ms = began.elapsed().as_millis() as u64;
+        let mut clients = ask_members(api, LockQuery::Find, &keys).await;
+        for contender in &mut *queue {
+            contender.client = clients.remove(&key_id(contender));
+        }
+
+        if !HandoverStep::choose(request, queue).awaits_heartbeat(waited_ms) || began.elapsed() >= MAX_HEARTBEAT_WAIT {
+            return;
+        }
+        sleep(HEARTBEAT_POLL_INTERVAL).await;
+    }
 }
 
 /// Sends the step's requests, if it has any. Returns a refusal instead of the step if no member took one of them.

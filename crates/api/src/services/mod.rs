@@ -19,6 +19,7 @@ pub(crate) mod health;
 pub(crate) mod inline_reads;
 pub(crate) mod keep_alive;
 pub(crate) mod kv;
+pub(crate) mod last_heartbeat;
 pub(crate) mod lease;
 pub(crate) mod lineage;
 pub(crate) mod lock;

@@ -7,7 +7,12 @@
 //!
 //! While renewals are late (`state::session::SessionLoad`), the member creates no session, and still resumes any.
 
-use std::{cell::Cell, rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{
+    cell::Cell,
+    rc::Rc,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use conclave_state::{
     error::{Code, Error},
@@ -22,6 +27,7 @@ use tokio::time::Instant;
 
 use super::{
     departures::Turn,
+    last_heartbeat::LastHeartbeat,
     lease,
     session_renewal::renew_if_due,
     session_streams::{Phase, StreamState},
@@ -120,6 +126,10 @@ impl HeldSession {
         Rc::clone(&self.state.unread_events)
     }
 
+    pub(crate) fn last_heartbeat(&self) -> Arc<LastHeartbeat> {
+        Arc::clone(&self.state.last_heartbeat)
+    }
+
     pub(crate) fn lease_ttl(&self) -> Duration {
         self.state.lease_ttl()
     }
@@ -137,6 +147,7 @@ impl HeldSession {
 
     /// Responds to a heartbeat. Only heartbeats renew the session, because a suspended client may keep its stream open.
     pub(crate) fn heartbeat(&self, number: u64) -> HoldResponse {
+        self.state.last_heartbeat.record();
         self.state.promises.borrow_mut().record_heartbeat(self.state.now_ms());
         renew_if_due(&self.api, &self.state);
         self.status(number)

@@ -8,6 +8,7 @@ use std::{
     collections::BTreeMap,
     future::pending,
     rc::{Rc, Weak},
+    sync::Arc,
     time::Duration,
 };
 
@@ -21,7 +22,7 @@ use conclave_storage::types::LeaseId;
 use conclave_wire::conclave::v1::SessionStream;
 use tokio::{sync::Notify, task::AbortHandle, time::Instant};
 
-use super::session_renewal::renew_if_due;
+use super::{last_heartbeat::LastHeartbeat, session_renewal::renew_if_due};
 use crate::{Api, pipeline::metadata::Metadata};
 
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -48,6 +49,7 @@ pub(super) struct StreamState {
     is_grant_applied: Cell<bool>,
     pub(super) is_revoked: Cell<bool>,
     pub(super) promises: RefCell<Promises>,
+    pub(super) last_heartbeat: Arc<LastHeartbeat>,
     /// The task of the renewal in progress.
     pub(super) renewal: RefCell<Option<AbortHandle>>,
     /// The error of a renewal, with which the stream must end.
@@ -76,6 +78,7 @@ impl StreamState {
             is_grant_applied: Cell::new(false),
             is_revoked: Cell::new(false),
             promises: RefCell::new(Promises::new(hold.terms(), ends_with_promise, elapsed_ms(started))),
+            last_heartbeat: Arc::new(LastHeartbeat::new(hold.terms())),
             renewal: RefCell::default(),
             failure: Cell::new(None),
             unread_events: Rc::default(),
@@ -187,6 +190,7 @@ impl SessionStreams {
         if !sender.may_speak_for(stream) || stream.is_revoked.get() {
             return 0;
         }
+        stream.last_heartbeat.record();
         if !stream.promises.borrow_mut().record_shared_heartbeat(stream.now_ms()) {
             return 0;
         }

@@ -28,8 +28,9 @@ impl Contender {
     /// Returns why the key's client cannot be asked to leave, if it cannot.
     fn obstacle(&self) -> Option<&'static str> {
         match &self.client {
-            _ if !self.belongs_to_lock => Some("its key belongs to a nested lock, or to no lock"),
+            _ if !self.belongs_to_lock => Some("its key belongs to a nested lock, a schedule or other data"),
             None => Some("it is disconnected, is a client of etcd, or its member is silent or shares no status"),
+            Some(client) if client.overdue => Some("its heartbeats have stopped"),
             Some(client) if client.can_hand_over => None,
             Some(_) => Some("it is no leader loop, or it or its member is of an older release"),
         }
@@ -65,7 +66,7 @@ impl<'a> HandoverStep<'a> {
 
         let successor = &queue[position];
         let step = match &queue[..position] {
-            [] if is_first_call || successor.client.as_ref().is_some_and(|client| client.holds) => {
+            [] if is_first_call || successor.client.as_ref().is_some_and(|client| client.holds && !client.overdue) => {
                 Self::new(Outcome::Done, [])
             }
             [] => Self::new(Outcome::Granting, []),
@@ -80,6 +81,13 @@ impl<'a> HandoverStep<'a> {
             },
         };
         Self { successor: Some(successor), ..step }
+    }
+
+    /// Returns whether the handover is ready to begin, but the successor has sent no heartbeat in the last `ms`.
+    #[must_use]
+    pub fn awaits_heartbeat(&self, ms: u64) -> bool {
+        let client = self.successor.and_then(|successor| successor.client.as_ref());
+        self.outcome == Outcome::Ready && client.is_some_and(|client| client.silent_ms >= ms)
     }
 
     /// The successor counts too. It is asked nothing, but must be connected, and be a client that will take over.
@@ -100,11 +108,13 @@ fn find_successor<'a>(request: &HandOverRequest, queue: &'a [Contender]) -> Resu
         queue.iter().position(|one| one.token.0 == request.successor_token)
     } else if host.is_empty() {
         (queue.len() > 1).then_some(1)
+    } else if queue.first().is_some_and(|holder| holder.runs_on(host)) {
+        // Otherwise each repetition of a command would stop the leader that is already on its host.
+        Some(0)
     } else if waiters().filter(|one| one.runs_on(host)).count() > 1 {
         return Err(HandoverStep::new(Outcome::AmbiguousHost, waiters().filter(|one| one.runs_on(host))));
     } else {
-        // This prefers a waiter to the holder.
-        queue.iter().rposition(|one| one.runs_on(host))
+        queue.iter().position(|one| one.runs_on(host))
     };
     position.ok_or_else(|| HandoverStep::new(Outcome::NoSuccessor, waiters().take(MAX_SUGGESTIONS)))
 }
@@ -114,7 +124,7 @@ mod tests {
     use super::*;
 
     /// Each letter is a host, and the tokens count from 1. A capital letter holds. `?` is an unknown client, `-` one
-    /// that cannot hand over, and `/` a nested lock's.
+    /// that cannot hand over, `~` a silent one, and `/` a nested lock's.
     fn queue(hosts: &str) -> Vec<Contender> {
         let contender = |(host, token): (char, i64)| Contender {
             lease: LeaseId(token),
@@ -124,6 +134,8 @@ mod tests {
                 host: host.to_lowercase().to_string(),
                 holds: host.is_uppercase(),
                 can_hand_over: host != '-',
+                silent_ms: 500,
+                overdue: host == '~',
                 ..Default::default()
             }),
         };
@@ -149,10 +161,17 @@ mod tests {
     fn the_first_call_finds_the_successor_and_asks_nobody() {
         assert_eq!(first("Abc", ""), (Outcome::Ready, 2, vec![]));
         assert_eq!(first("Abc", "c"), (Outcome::Ready, 3, vec![]));
-        assert_eq!(first("Aba", "a"), (Outcome::Ready, 3, vec![]));
+        assert_eq!(first("Aba", "a"), (Outcome::Done, 1, vec![]));
         assert_eq!(step(&queue("Abb"), &tokens(0, 3)), (Outcome::Ready, 3, vec![]));
         assert_eq!(first("Abc", "a"), (Outcome::Done, 1, vec![]));
         assert_eq!(first("A", "a"), (Outcome::Done, 1, vec![]));
+    }
+
+    #[test]
+    fn only_the_first_call_awaits_a_heartbeat() {
+        let queue = queue("Ab");
+        let awaits = |holder_token, ms| HandoverStep::choose(&tokens(holder_token, 2), &queue).awaits_heartbeat(ms);
+        assert_eq!([awaits(0, 500), awaits(0, 501), awaits(1, 500)], [true, false, false]);
     }
 
     #[test]
@@ -172,6 +191,8 @@ mod tests {
         assert_eq!(step(&queue, &tokens(1, 4)), (Outcome::AskedHolder, 4, vec![1]));
         queue.remove(0);
         assert_eq!(step(&queue, &tokens(1, 4)), (Outcome::Granting, 4, vec![]));
+        queue[0].client = Some(LockClient { holds: true, overdue: true, ..Default::default() });
+        assert_eq!(step(&queue, &tokens(1, 4)), (Outcome::Granting, 4, vec![]));
         queue[0].client = Some(LockClient { holds: true, ..Default::default() });
         assert_eq!(step(&queue, &tokens(1, 4)), (Outcome::Done, 4, vec![]));
     }
@@ -186,7 +207,7 @@ mod tests {
 
     #[test]
     fn everybody_up_to_the_successor_must_be_able_to_hand_over() {
-        for obstacle in ["?", "-", "/"] {
+        for obstacle in ["?", "-", "~", "/"] {
             for holder_token in [0, 1] {
                 let step_with = |hosts: &str| step(&queue(&hosts.replace('*', obstacle)), &tokens(holder_token, 3));
                 for (hosts, token) in [("*bc", 1), ("A*c", 2), ("Ab*", 3)] {

@@ -20,6 +20,8 @@ const MIN_TTL_MS: i64 = 1_000;
 const MAX_TTL_MS: i64 = 24 * 3_600_000;
 /// A shorter grace period would require constant heartbeats.
 const MIN_GRACE_MS: i64 = 100;
+/// A busy machine can delay a heartbeat by this much.
+const MIN_OVERDUE_MS: u64 = 1_000;
 const MAX_DELAY_MS: i64 = 3_600_000;
 /// Twice the default TTL of Conclave's clients.
 const LONG_TTL_MS: u64 = 20_000;
@@ -66,6 +68,12 @@ impl Terms {
     #[must_use]
     pub fn lease_ttl_ms(&self) -> i64 {
         i64::try_from(self.ttl_ms + self.delay_ms).expect("both are bounded")
+    }
+
+    /// Returns the silence after which a heartbeat is overdue. Clients send at least three in each grace period.
+    #[must_use]
+    pub fn overdue_ms(&self) -> u64 {
+        (self.grace_ms / 2).max(MIN_OVERDUE_MS)
     }
 
     pub(super) fn grace_ms(&self) -> u64 {

@@ -30,7 +30,12 @@ pub(super) fn campaign(name: &'static str) -> AcquireLock {
 impl Contender {
     /// Returns once the client holds or waits. Its session needs no heartbeats.
     pub(super) async fn join(url: &str, host: &str, acquire: AcquireLock) -> Result<Self> {
-        let open = Some(Open { stream: 1, ttl_ms: 900_000, grace_ms: 600_000, ..Default::default() });
+        Self::join_with_grace(url, host, acquire, 600_000).await
+    }
+
+    /// The client sends a heartbeat only in `asked`.
+    pub(super) async fn join_with_grace(url: &str, host: &str, acquire: AcquireLock, grace_ms: i64) -> Result<Self> {
+        let open = Some(Open { stream: 1, ttl_ms: 900_000, grace_ms, ..Default::default() });
         let process = Some(ClientProcess { host: host.to_owned(), ..Default::default() });
         let mut contender = Self::connect(url, StartSession { open, process, ..Default::default() }, acquire).await?;
         while contender.last.token == 0 {

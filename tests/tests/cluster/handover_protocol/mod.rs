@@ -2,13 +2,14 @@
 
 mod contender;
 
-use std::process::Command;
+use std::{process::Command, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use conclave_client::{Keys, admin::Access};
 use conclave_tests::{
     client::{Client, wait_for_keys},
     cluster::{Cluster, eventually},
+    delay::delay,
     drop_in::Started,
     http1,
     process::{Kind, free_ports},
@@ -87,6 +88,7 @@ async fn a_handover_asks_only_those_in_its_way() -> Result<()> {
     two_at_once_stop_one_holder(&voter, &replica).await.context("two at once")?;
     refuses_other_locks(&voter, &replica).await.context("other locks")?;
     refuses_a_waiter_of_etcd(&cluster, &voter).await.context("a waiter of etcd")?;
+    refuses_a_silent_successor(&voter, &replica).await.context("a silent successor")?;
     refuses_bad_requests(&voter).await.context("bad requests")?;
     stays_in_the_namespace(&voter).await.context("a namespace")
 }
@@ -116,6 +118,10 @@ async fn reaches_the_last_waiter(cluster: &Cluster, voter: &str, replica: &str) 
     c.until_held().await?;
     expect(replica, &request, Outcome::Done).await?;
     assert_eq!([b.asked().await?, c.asked().await?], [NOTHING; 2]);
+
+    // A second candidate on the leader's host does not make the command stop that leader.
+    let _second = Contender::join(voter, "c", campaign("web")).await?;
+    expect(voter, &to_host("web", "c"), Outcome::Done).await?;
 
     eventually("the cause", async || {
         let timeline = cluster.run_conclavectl(0, &["timeline", "web"])?;
@@ -185,6 +191,28 @@ async fn refuses_a_waiter_of_etcd(cluster: &Cluster, url: &str) -> Result<()> {
     expect(url, &between("mixed", &a, &b), Outcome::AskedHolder).await?;
     waiter.abort();
     Ok(())
+}
+
+async fn refuses_a_silent_successor(voter: &str, replica: &str) -> Result<()> {
+    let mut a = Contender::join(voter, "a", campaign("silent")).await?;
+    let mut b = Contender::join_with_grace(replica, "b", campaign("silent"), 2_000).await?;
+    let request = between("silent", &a, &b);
+
+    // Its heartbeat is not overdue yet when the first call begins.
+    assert_eq!(call(voter, &to_host("silent", "b")).await?.outcome(), Outcome::CannotAsk);
+    expect_refusal(voter, &request, b.last.token, "heartbeats have stopped").await?;
+    assert_eq!(a.asked().await?, NOTHING);
+
+    let heartbeats = async {
+        while b.asked().await?.is_empty() {
+            delay(Duration::from_millis(50), "the interval of the heartbeats").await;
+        }
+        bail!("the successor was asked to leave")
+    };
+    tokio::select! {
+        ready = async { expect(voter, &to_host("silent", "b"), Outcome::Ready).await } => ready.map(drop),
+        failure = heartbeats => failure,
+    }
 }
 
 async fn refuses_bad_requests(url: &str) -> Result<()> {
