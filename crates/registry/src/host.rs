@@ -35,7 +35,8 @@ impl Host {
     }
 
     /// Parses `HOST:PORT`, with an IPv6 address in brackets.
-    pub(crate) fn parse_with_port(text: &str) -> Option<(Self, u16)> {
+    #[must_use]
+    pub fn parse_with_port(text: &str) -> Option<(Self, u16)> {
         let (host, port) = text.rsplit_once(':').filter(|(host, _)| host.starts_with('[') || !host.contains(':'))?;
         Some((Self::parse(host)?, port.parse().ok()?))
     }

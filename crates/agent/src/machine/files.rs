@@ -93,7 +93,8 @@ impl Machine {
         let (specs, mistakes) = self.options.parse(&files)?;
         mistakes.reasons.iter().for_each(warn);
         for invalid in mistakes.keys.iter().filter_map(|key| files.entries.get(key)) {
-            let reasons = mistakes.reasons.iter().filter(|reason| reason.starts_with(&invalid.label()));
+            let label = format!("{}: ", invalid.label());
+            let reasons = mistakes.reasons.iter().filter_map(|reason| reason.strip_prefix(&label));
             reasons.for_each(|reason| self.refusals.report(invalid.refusal(reason)));
         }
         for spec in specs {

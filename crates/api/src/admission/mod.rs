@@ -26,6 +26,7 @@ mod identity;
 mod json_reply;
 mod member;
 mod principal;
+mod refusal_reason;
 mod refusals;
 mod request;
 mod store;

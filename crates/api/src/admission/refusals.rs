@@ -19,6 +19,7 @@ use conclave_storage::sync::lock;
 use conclave_wire::conclave::admin::v1 as pb;
 use serde::{Deserialize, Serialize};
 
+use super::refusal_reason::without_values;
 use crate::Api;
 
 const MAX_REMEMBERED: usize = 64;
@@ -97,13 +98,16 @@ impl Registration {
         }
     }
 
+    /// A caller that is known by its address may belong to a named node.
+    fn possible_nodes(&self, catalog: &Catalog) -> Vec<String> {
+        let at_address = Host::parse(&self.node).map(|host| catalog.nodes_at(&host)).unwrap_or_default();
+        at_address.iter().map(|record| record.node.to_string()).chain([self.node.clone()]).collect()
+    }
+
     /// Returns the revision at which the catalog's copy of this instance, check or node last changed.
     fn stored_revision(&self, catalog: &Catalog) -> Option<i64> {
-        // A caller that is known by its address may belong to a named node.
-        let at_address = Host::parse(&self.node).map(|host| catalog.nodes_at(&host)).unwrap_or_default();
-        let nodes = at_address.iter().map(|record| &*record.node).chain([self.node.as_str()]);
-
-        let stored = nodes.flat_map(|node| match self.kind {
+        let nodes = self.possible_nodes(catalog);
+        let stored = nodes.iter().flat_map(|node| match self.kind {
             RegistrationKind::Instance => catalog.find_instances(node, &self.id),
             RegistrationKind::Check => catalog.find_by_check(node, &self.id),
             RegistrationKind::Node => Vec::from_iter(catalog.node_record(node)),
@@ -114,10 +118,10 @@ impl Registration {
 }
 
 impl Refusal {
-    /// Shortens the texts, and removes the password of a check's URL from `reason`.
+    /// Shortens the texts, and removes the caller's values from `reason`.
     #[must_use]
     pub fn new(registration: Registration, cause: RefusalCause, reason: &str) -> Self {
-        let reason = shorten(&without_user_info(reason), MAX_REASON_BYTES);
+        let reason = shorten(&without_values(reason), MAX_REASON_BYTES);
         Self { registration: registration.shortened(), cause, reason }
     }
 
@@ -138,16 +142,6 @@ impl Refusal {
 
 fn shorten(text: &str, max_bytes: usize) -> String {
     text[..text.floor_char_boundary(max_bytes)].to_owned()
-}
-
-fn without_user_info(text: &str) -> String {
-    let strip = |rest: &str| {
-        let authority = rest.split(['/', ' ']).next().unwrap_or_default();
-        rest[authority.rfind('@').map_or(0, |at| at + 1)..].to_owned()
-    };
-    let mut parts = text.split("://");
-    let start = parts.next().unwrap_or_default().to_owned();
-    [start].into_iter().chain(parts.map(strip)).collect::<Vec<_>>().join("://")
 }
 
 /// Decides which refusals a member or an agent logs.
@@ -179,6 +173,18 @@ impl Remembered {
         // Repeating an unchanged registration writes nothing, so after an outage it is enough that the instance exists.
         let stored = self.refusal.registration.stored_revision(catalog);
         stored.is_some_and(|revision| revision > self.revision || self.refusal.cause == RefusalCause::Outage)
+    }
+
+    /// Whether the program may have been corrected, and have registered under another ID.
+    fn has_successor(&self, catalog: &Catalog) -> bool {
+        let registration = &self.refusal.registration;
+        let service =
+            catalog.service(&registration.service).filter(|_| registration.kind == RegistrationKind::Instance);
+        let Some(service) = service else { return false };
+
+        let nodes = registration.possible_nodes(catalog);
+        let is_on_node = |instance: &Instance| nodes.iter().any(|node| **node == *instance.node);
+        service.instances().iter().any(|instance| instance.create_revision > self.revision && is_on_node(instance))
     }
 }
 
@@ -215,13 +221,14 @@ impl Table {
         let age = |at: Instant| now.saturating_duration_since(at);
         self.remembered.retain(|old| age(old.at) < MAX_AGE && !catalog.is_some_and(|known| old.has_succeeded(known)));
 
-        let encode = |Remembered { refusal, source, at, .. }: &Remembered| pb::RefusedRegistration {
+        let encode = |old @ Remembered { refusal, source, at, .. }: &Remembered| pb::RefusedRegistration {
             service: refusal.registration.service.clone(),
             id: refusal.registration.label(),
             source: source.clone(),
             reason: refusal.reason.clone(),
             remedy: refusal.remedy().to_owned(),
             age_seconds: age(*at).as_secs(),
+            has_successor: catalog.is_some_and(|known| old.has_successor(known)),
         };
         pb::RefusedRegistrations {
             refused: self.remembered.iter().rev().map(encode).collect(),
@@ -308,9 +315,8 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_is_short_and_has_no_password() {
-        let reason = |text: &str| refusal("web", 0, text).reason;
-        assert_eq!(reason("ftp://app:p@ss@host/a@b: not a URL"), "ftp://host/a@b: not a URL");
-        assert_eq!(reason(&"€".repeat(1_000)), "€".repeat(MAX_REASON_BYTES / 3));
+    fn names_and_reasons_are_shortened() {
+        let Refusal { registration, reason, .. } = refusal(&"€".repeat(1_000), 0, &"a".repeat(1_000));
+        assert_eq!((registration.service, reason.len()), ("€".repeat(MAX_NAME_BYTES / 3), MAX_REASON_BYTES));
     }
 }

@@ -3,9 +3,10 @@
 //!
 //! As in `locks`, the queues are found through the leases of their keys.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use conclave_registry::Host;
 use conclave_state::{
     mvcc::{self, Browse, KeyInfo},
     session,
@@ -19,6 +20,7 @@ use super::{
     leases::{self, MAX_EXAMINED_KEYS},
 };
 
+/// Applies separately to the locks with an instance and to the others, which may be no locks at all.
 const MAX_LISTED_LOCKS: usize = 20;
 /// About 100,000 leases with one key each.
 const MAX_LEASE_PAGES: usize = 60;
@@ -69,7 +71,7 @@ impl Search<'_> {
         if self.examined.contains(prefix) || !self.scope.readable.cover(prefix, &state::prefix_end(prefix)) {
             return;
         }
-        if self.allowance.is_spent() || self.found.locks.len() == MAX_LISTED_LOCKS {
+        if self.allowance.is_spent() {
             self.found.incomplete = true;
             return;
         }
@@ -101,7 +103,16 @@ impl Search<'_> {
         let ahead = candidates.len() as u64 - behind;
         // A holder may keep data below its name for a while. An instance stays, and will block the next candidate.
         if behind > 0 || (ahead > 0 && has_instance) {
-            self.found.locks.push(pb::BlockedLock { prefix, key, ahead, behind });
+            self.list(pb::BlockedLock { prefix, key, ahead, behind, has_instance });
+        }
+    }
+
+    fn list(&mut self, lock: pb::BlockedLock) {
+        let alike = self.found.locks.iter().filter(|listed| listed.has_instance == lock.has_instance);
+        if alike.count() < MAX_LISTED_LOCKS {
+            self.found.locks.push(lock);
+        } else {
+            self.found.incomplete = true;
         }
     }
 }
@@ -110,7 +121,7 @@ impl Search<'_> {
 fn role_of(prefix: &[u8], info: &KeyInfo<'_>) -> Role {
     let value = info.inline_value.unwrap_or_default();
     // go-zero writes its address under its lease ID in decimal.
-    let is_address = str::from_utf8(value).is_ok_and(|text| text.parse::<SocketAddr>().is_ok());
+    let is_address = str::from_utf8(value).is_ok_and(|text| Host::parse_with_port(text).is_some());
     let is_go_zero_instance = is_address && info.key[prefix.len()..] == *info.lease.0.to_string().as_bytes();
 
     if is_endpoint_record(value) || is_go_zero_instance {

@@ -14,7 +14,7 @@ use crate::text::quote;
 const RECENT_SECONDS: u64 = 3600;
 const MAX_DESCRIBED_SERVICES: usize = 20;
 
-/// The refusals of one service that have the same remedy.
+/// The refusals of one service that have the same remedy and consequence.
 struct Group<'a> {
     latest: &'a RefusedRegistration,
     members: BTreeSet<String>,
@@ -30,7 +30,7 @@ pub(super) fn refused_registrations(report: &ClusterReport) -> Vec<Finding> {
         is_incomplete |= known.incomplete;
         for refused in &known.refused {
             let new = || Group { latest: refused, members: BTreeSet::new(), registrations: BTreeSet::new() };
-            let group = groups.entry((&refused.service, &refused.remedy)).or_insert_with(new);
+            let group = groups.entry((&refused.service, &refused.remedy, refused.has_successor)).or_insert_with(new);
             group.members.insert(name(&member.member));
             group.registrations.insert((&refused.id, &refused.source));
             if refused.age_seconds < group.latest.age_seconds {
@@ -55,27 +55,32 @@ pub(super) fn refused_registrations(report: &ClusterReport) -> Vec<Finding> {
 }
 
 fn describe_refusals(Group { latest, members, registrations }: &Group<'_>) -> Finding {
-    let RefusedRegistration { service, id, source, reason, remedy, age_seconds } = latest;
+    let RefusedRegistration { service, id, source, reason, remedy, age_seconds, has_successor } = latest;
     let subject = if service.is_empty() { String::new() } else { format!(" of {}", quote(service.as_bytes())) };
     let id = if id.is_empty() { String::new() } else { format!("{} ", quote(id.as_bytes())) };
     let others =
         if registrations.len() > 1 { format!(", and {} more", registrations.len() - 1) } else { String::new() };
     let members = Vec::from_iter(members.iter().map(String::as_str)).join(", ");
+    let consequence = if *has_successor {
+        "another instance of the service has been registered from there since, so this may be corrected"
+    } else {
+        "the registration has had no effect, although its program may report success"
+    };
     finding(
         "registration-refused",
-        if *age_seconds < RECENT_SECONDS { Severity::Warning } else { Severity::Note },
+        if *age_seconds < RECENT_SECONDS && !has_successor { Severity::Warning } else { Severity::Note },
         format!(
             "a registration{subject} was refused {} min ago ({id}from {source}{others}; seen by {members}): {}",
             age_seconds / 60,
             quote(reason.as_bytes())
         ),
-        "it is not in the catalog, although its program may report success",
+        consequence,
         format!("{remedy}. Then restart the program, unless it registers again by itself"),
     )
 }
 
 pub(super) fn blocked_locks(report: &ClusterReport) -> Vec<Finding> {
-    let describe = |BlockedLock { prefix, key, ahead, behind }: &BlockedLock| {
+    let describe = |BlockedLock { prefix, key, ahead, behind, has_instance }: &BlockedLock| {
         let lock = quote(prefix.strip_suffix(b"/").unwrap_or(prefix));
         let waiting = match behind {
             0 => "the next candidate will wait".to_owned(),
@@ -87,10 +92,16 @@ pub(super) fn blocked_locks(report: &ClusterReport) -> Vec<Finding> {
             (_, 0) => "a candidate that starts or restarts never gets the lock while that key exists",
             _ => "once the older candidates have stopped, none takes over while that key exists",
         };
+        // Other programs name keys after their leases too, for example to show their presence.
+        let (severity, subject) = if *has_instance {
+            (Severity::Warning, format!("for the lock or election {lock}"))
+        } else {
+            (Severity::Note, format!("if {lock} is a lock or election"))
+        };
         finding(
             "lock-blocked",
-            Severity::Warning,
-            format!("for the lock or election {lock}, {waiting} behind {}, which is no candidate", quote(key)),
+            severity,
+            format!("{subject}, {waiting} behind {}, which is no candidate", quote(key)),
             consequence,
             format!(
                 "rename the lock in all of its programs at once, or move the other keys out of {}. A service takes \

@@ -16,7 +16,7 @@ pub enum InvalidCheck {
     Json(#[from] serde_json::Error),
     #[error("every_ms and timeout_ms must be from 100 to 3600000")]
     TimeOutOfRange,
-    #[error("{0}: not a URL of the form http://host:port/path")]
+    #[error("{0:?}: not a URL of the form http://host:port/path")]
     Url(String),
     #[error("the header {0:?} is invalid or not allowed in a check")]
     Header(Box<str>),

@@ -26,10 +26,11 @@ fn doctor(cluster: &Cluster, flags: &[&str]) -> Result<Value> {
     serde_json::from_str(&printed.out).with_context(|| format!("{printed:?}"))
 }
 
-/// Returns the evidence and remedy of each finding of `rule`.
+/// Returns the weight, evidence and remedy of each finding of `rule`.
 fn findings(report: &Value, rule: &str) -> Vec<String> {
     let all = report["findings"].as_array().into_iter().flatten().filter(|finding| finding["rule"] == rule);
-    all.map(|finding| ["what", "todo"].map(|field| finding[field].as_str().unwrap_or_default()).join(" => ")).collect()
+    all.map(|finding| ["weight", "what", "todo"].map(|field| finding[field].as_str().unwrap_or_default()).join(" => "))
+        .collect()
 }
 
 /// Checks that there is one finding for each list of texts, and no other.
@@ -107,6 +108,36 @@ async fn root_learns_of_each_members_refusals_until_the_registrations_succeed() 
 }
 
 #[tokio::test]
+async fn a_refusal_shows_no_secret_and_is_a_note_once_its_program_has_another_id() -> Result<()> {
+    let (cluster, _, ports) = start_with_consul(1, &[]).await?;
+    let register = |name: &str, id: &str, check: Value| {
+        ports[0].call("PUT", REGISTER, &json!({ "Name": name, "ID": id, "Check": check }).to_string())
+    };
+    for (name, url, header) in [
+        ("header", "http://127.0.0.1:1", json!({ "Authorization": "Bearer SECRET" })),
+        ("scheme", "u:SECRET@127.0.0.1:1/?token=SECRET", Value::Null),
+        ("slash", "http://u:SECRET/x@127.0.0.1:1", Value::Null),
+        ("quote", "a\" SECRET b", Value::Null),
+    ] {
+        let reply = register(name, name, json!({ "HTTP": url, "Interval": "10s", "Header": header }))?;
+        ensure!(reply.status == 400 && reply.body.contains("SECRET"), "{reply:?}");
+    }
+    register("header", "random", Value::Null)?.ok()?;
+
+    let report = doctor(&cluster, &[])?;
+    let expected: [&[&str]; 4] = [
+        &["note => ", "\"header\"", "invalid Header"],
+        &["soon => ", "\"scheme\"", "not a URL"],
+        &["soon => ", "\"slash\""],
+        &["soon => ", "\"quote\""],
+    ];
+    expect_findings(&report, "registration-refused", &expected)?;
+    cluster.wait_for_log(0, "quote").await?;
+    ensure!(!report.to_string().contains("SECRET") && !cluster.logs().contains("SECRET"), "{report}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn doctor_names_blocked_locks_and_what_authentication_would_cut_off() -> Result<()> {
     let (cluster, client, ports) = start_with_consul(1, &["--bcrypt-cost=4"]).await?;
     let mut stubs = cluster.client(0).await?;
@@ -135,12 +166,13 @@ async fn doctor_names_blocked_locks_and_what_authentication_would_cut_off() -> R
     put("healthy/progress", "", 0).await?;
     register("order.rpc")?;
     put("order.rpc/26", "127.0.0.1:8080", 26).await?;
+    put("order.rpc/27", "order-1.svc:8080", 27).await?;
     put("order.rpc/1b", r#"{"Op":0,"Addr":"127.0.0.1:8081"}"#, 27).await?;
 
     let report = doctor(&cluster, &[])?;
     let blocked: [&[&str]; 4] = [
-        &["\"stuck\", 1 candidate waits behind \"stuck/stuck"],
-        &["\"standby\", 1 candidate waits behind \"standby/config\""],
+        &["soon => for the lock or election \"stuck\", 1 candidate waits behind \"stuck/stuck"],
+        &["note => if \"standby\" is a lock or election, 1 candidate waits behind \"standby/config\""],
         &["\"alone\", the next candidate will wait"],
         &["\"zero.rpc\", 1 candidate waits behind \"zero.rpc/26\""],
     ];
