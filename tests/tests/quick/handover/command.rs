@@ -58,7 +58,8 @@ async fn a_refusal_says_why_and_changes_nothing() -> Result<()> {
 #[tokio::test]
 async fn a_standby_whose_program_is_missing_is_no_successor() -> Result<()> {
     let (_server, machine) = start().await?;
-    let mut newest = machine.candidate("a", "").await?.token;
+    let a = machine.candidate("a", "").await?;
+    let mut newest = a.token;
     for words in ["-- ./typo", r#"-- "$CTL" service register web 127.0.0.1:1 -- ./typo"#] {
         let mut standby =
             Process::spawn_logged(&mut machine.command(&format!("lock l {words}"))?, &machine.path("log"))?;
