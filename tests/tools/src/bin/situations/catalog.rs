@@ -111,6 +111,7 @@ const ON_KEYS: &[Scenario] = scenarios! {
     backups::point_in_time, Always: "A restore to a revision";
     locks::lock, Always: "An exclusive lock or an election", "A later holder has a higher";
     locks::election, Always: "An exclusive lock or an election", "Unless a lock is released by force";
+    locks::handover, Permitted: "In a handover, the holder releases";
     locks::cancelled_attempts, Always: "A cancelled or delayed attempt";
     recipes::queue, Always: "No job is lost";
     recipes::consumer_group, Always: "A consumer group handles";

@@ -1,13 +1,14 @@
 //! Scenarios in which the application competes with a rival that takes another way to another member.
 
-use std::time::Duration;
+use std::{future::pending, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use conclave_client::{Client, Error, Keys, Put, Session, SessionOptions};
+use conclave_client::{Client, Error, Keys, Put, Session, SessionOptions, Successor};
 use conclave_tests::{
     client::in_time,
     cluster::{Cluster, eventually},
 };
+use tokio::{sync::mpsc, task::JoinSet};
 
 /// Outlasts a scenario, so that expiry cannot hide a fault.
 const LONG_SESSION: SessionOptions =
@@ -102,6 +103,43 @@ pub(crate) async fn election(cluster: &mut Cluster) -> Result<()> {
     ensure!(leader.proclaim("stale").await.is_err(), "the former leader can still proclaim");
     let observed = contenders.app.leader("election").await?.context("no leader")?;
     ensure!(observed.value == "rival", "the application sees {observed:?}");
+    Ok(())
+}
+
+/// The application is asked to step down, but a task of its work outlasts the disturbance. The rival must wait for it.
+pub(crate) async fn handover(cluster: &mut Cluster) -> Result<()> {
+    let contenders = Contenders::connect(cluster).await?;
+    let mut loops = JoinSet::new();
+    let mut campaign = |client: &Client| {
+        let latch = client.leader_latch("handover", "").session_options(LONG_SESSION);
+        let (elected, terms) = mpsc::unbounded_channel();
+        let work = move |leader| {
+            let _ = elected.send(leader);
+            pending::<Result<(), Error>>()
+        };
+        loops.spawn(async move { latch.run(work).await });
+        terms
+    };
+    let mut app_terms = campaign(&contenders.app);
+    let leader = in_time("first leader", app_terms.recv()).await?.context("the application's loop has ended")?;
+    let mut rival_terms = campaign(&contenders.rival);
+
+    eventually("request to step down", async || {
+        let outcome = contenders.rival.hand_over("handover", Successor::FirstWaiter, Duration::ZERO).await;
+        ensure!(leader.should_stop(), "{outcome:?}");
+        Ok(())
+    })
+    .await?;
+
+    cluster.disturb().await?;
+    cluster.attempt(leader.guard().put("guarded", "stopping")).await?;
+    cluster.heal().await?;
+    ensure!(rival_terms.is_empty() || !leader.guard().is_protected(), "the rival leads beside the application's work");
+
+    let token = leader.guard().token();
+    drop(leader);
+    let successor = in_time("successor", rival_terms.recv()).await?.context("the rival's loop has ended")?;
+    ensure!(successor.guard().token() > token, "the token did not rise");
     Ok(())
 }
 
