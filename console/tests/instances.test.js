@@ -175,14 +175,14 @@ test("the overview and doctor report a missing anonymous user", async () => {
   await tab.visit("overview");
   await cluster.addUser("dns");
   await cluster.enableAuth();
-  assert.doesNotMatch(await doctor(), /anonymous user/);
+  assert.doesNotMatch(await doctor(), /--registry-anonymous-user/);
 
   await cluster.call("auth/user/delete", { name: "dns" });
   await tab.page.reload();
   await tab.logIn("root");
-  await tab.see(/no anonymous user.*refuses all DNS queries/s, ".findings");
-  assert.match(await doctor(), /no anonymous user/);
+  await tab.see(/anonymous-user that does not exist.*refuses all DNS queries/s, ".findings");
+  assert.match(await doctor(), /anonymous-user that does not exist/);
 
   await cluster.call("auth/user/add", { name: "dns", options: { no_password: true } });
-  await until("the finding is gone", async () => !(await tab.texts(".findings")).join().includes("anonymous user"));
+  await until("the finding is gone", async () => !(await tab.texts(".findings")).join().includes("anonymous-user"));
 });
