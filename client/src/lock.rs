@@ -226,12 +226,10 @@ impl Guard {
         let put = RequestOp { request: Some(Request::RequestPut(put)) };
         let txn = TxnRequest { compare: vec![self.still_held()], success: vec![put], failure: Vec::new() };
         self.unresolved_writes.fetch_add(1, Relaxed);
-        let response = self.session.client().txn(txn).await;
-        let is_outcome_known = matches!(response, Ok(_) | Err(Error::Refused { .. }));
-        if is_outcome_known {
-            self.unresolved_writes.fetch_sub(1, Relaxed);
-        }
-        let response = response?;
+        // Even a refusal resolves nothing: it may answer a retry, while the first attempt is still on its way.
+        let response = self.session.client().txn(txn).await?;
+        self.unresolved_writes.fetch_sub(1, Relaxed);
+
         if !response.succeeded {
             // The member's own report may arrive later, and the guard must not look protected until then.
             self.mark_lost();

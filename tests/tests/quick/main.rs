@@ -3,6 +3,7 @@
 //! They need no root, and no program but ours, Bash, coreutils and util-linux. A test that needs more is marked as
 //! ignored, and `make verify` runs it.
 
+mod early_grants;
 mod failover;
 mod guides;
 mod handover;
