@@ -1,8 +1,9 @@
 //! Briefly delays proposals so that they share one write, sync, message and acknowledgement per member.
 //!
 //! A leader with a batch in flight collects proposals until that batch is applied, and a follower until its current
-//! sync finishes. The delay is at most [`MAX_BATCH_DELAY_MS`], so batches are still pipelined on a slower network or
-//! disk. A sole voter does not wait, since its log batches writes anyway.
+//! sync finishes. The delay is at most [`MAX_BATCH_DELAY_MS`], so batches are still pipelined on a slower disk. A leader
+//! that waits only for its followers gives up sooner, after [`MAX_NETWORK_DELAY_MS`]. A sole voter does not wait, since
+//! its log batches writes anyway.
 //!
 //! `make bench` with three members measures the gain (`docs/internals/decisions/cluster.md`).
 //!
@@ -15,6 +16,9 @@ use super::{message::Message, proposals::MAX_MESSAGE_BYTES};
 
 /// Maximum batching delay: a quarter of a slow disk's sync time.
 const MAX_BATCH_DELAY_MS: u64 = 3;
+
+/// Maximum batching delay of an idle leader. Across zones, a longer one would add half a round trip to each write.
+const MAX_NETWORK_DELAY_MS: u64 = 1;
 
 /// The delayed proposals and the step that they wait for.
 #[derive(Default)]
@@ -32,6 +36,7 @@ pub(crate) struct Progress {
     pub(crate) leading: bool,
     /// The log thread has a step to write.
     pub(crate) syncing: bool,
+    pub(crate) committed: LogIndex,
     pub(crate) applied: LogIndex,
 }
 
@@ -54,7 +59,8 @@ impl ProposalBatcher {
     /// Returns the time to wait until, or `None` to propose now.
     pub(crate) fn until_ms(&self, now_ms: u64, progress: &Progress) -> Option<u64> {
         let is_batch_in_flight = if progress.leading { self.submitted > progress.applied } else { progress.syncing };
-        let until_ms = self.submitted_ms + MAX_BATCH_DELAY_MS;
+        let is_busy = progress.syncing || progress.committed > progress.applied;
+        let until_ms = self.submitted_ms + if is_busy { MAX_BATCH_DELAY_MS } else { MAX_NETWORK_DELAY_MS };
 
         // A full batch does not wait. Add one byte each, so that empty messages and entries are bounded too.
         let size = |message: &Message| 1 + message.entries.iter().map(|entry| entry.data.len() + 1).sum::<usize>();
@@ -79,8 +85,9 @@ mod tests {
     };
     use conclave_storage::types::{MemberId, Term};
 
+    /// A leader that has synced and committed entry 7.
     fn leader(applied: u64) -> Progress {
-        Progress { leading: true, syncing: false, applied: LogIndex(applied) }
+        Progress { leading: true, syncing: false, committed: LogIndex(7), applied: LogIndex(applied) }
     }
 
     fn forward(bytes: usize) -> Message {
@@ -101,11 +108,22 @@ mod tests {
     }
 
     #[test]
+    fn a_leader_waits_longer_for_its_disk_than_for_its_followers() {
+        let mut batcher = ProposalBatcher::default();
+        batcher.record_submitted(100, Some(LogIndex(7)));
+        let uncommitted = |syncing| Progress { syncing, committed: LogIndex(6), ..leader(6) };
+
+        assert_eq!(batcher.until_ms(101, &uncommitted(true)), Some(103));
+        assert_eq!(batcher.until_ms(100, &uncommitted(false)), Some(101));
+        assert_eq!(batcher.until_ms(101, &uncommitted(false)), None);
+    }
+
+    #[test]
     fn a_follower_batches_only_while_syncing() {
         let mut batcher = ProposalBatcher::default();
         batcher.record_submitted(100, Some(LogIndex(7)));
         for syncing in [false, true] {
-            let progress = Progress { leading: false, syncing, applied: LogIndex(6) };
+            let progress = Progress { leading: false, syncing, ..leader(6) };
             assert_eq!(batcher.until_ms(101, &progress), syncing.then_some(103));
         }
     }

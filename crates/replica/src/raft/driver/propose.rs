@@ -53,7 +53,8 @@ impl<Io: LogIo> Driver<Io> {
         // While a batch is in flight, proposals wait briefly so that they share the next one.
         let transferring = self.core.transferring();
         self.batcher.add(proposals.forwarded);
-        let progress = Progress { leading, syncing: self.steps.is_syncing(), applied: self.applied };
+        let progress =
+            Progress { leading, syncing: self.steps.is_syncing(), committed: status.commit, applied: self.applied };
         let batch_deadline = if is_only_voter { None } else { self.batcher.until_ms(now_ms, &progress) };
         let is_batching = batch_deadline.is_some();
 
