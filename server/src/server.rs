@@ -504,9 +504,13 @@ fn api_threads(config: &Config) -> usize {
     /// Each thread needs its own [`Handle`], and a member supports at most 255. The rest are left for the threads of
     /// the other ports.
     const MAX_THREADS: usize = 192;
+    /// Apply wakes each thread separately, so with one for each of 64 cores, a put would cost twice the CPU time.
+    const MAX_DEFAULT_THREADS: usize = 8;
 
-    let cores = thread::available_parallelism().map_or(1, usize::from);
-    MAX_THREADS.min(if config.api_threads == 0 { cores } else { config.api_threads })
+    match config.api_threads {
+        0 => thread::available_parallelism().map_or(1, usize::from).min(MAX_DEFAULT_THREADS),
+        configured => configured.min(MAX_THREADS),
+    }
 }
 
 fn settings(config: &Config) -> Settings {
