@@ -1,9 +1,9 @@
 //! Briefly delays proposals so that they share one write, sync, message and acknowledgement per member.
 //!
 //! A leader with a batch in flight collects proposals until that batch is applied, and a follower until its current
-//! sync finishes. The delay is at most [`MAX_BATCH_DELAY_MS`], so batches are still pipelined on a slower disk. A leader
-//! that waits only for its followers gives up sooner, after [`MAX_NETWORK_DELAY_MS`]. A sole voter does not wait, since
-//! its log batches writes anyway.
+//! sync finishes. The delay is at most [`MAX_BATCH_DELAY_MS`], so batches are still pipelined on a slower disk. A
+//! leader that waits only for its followers gives up sooner, after [`MAX_NETWORK_DELAY_MS`]. A sole voter does not
+//! wait, since its log batches writes anyway.
 //!
 //! `make bench` with three members measures the gain (`docs/internals/decisions/cluster.md`).
 //!
