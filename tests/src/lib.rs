@@ -1,6 +1,6 @@
 //! Black-box test infrastructure for the server.
 //!
-//! The oracle is the real etcd 3.7.1 and its `etcdctl`, built by `scripts/peers.sh`. Some tests run against both
+//! The oracle is the real etcd 3.7.5 and its `etcdctl`, built by `scripts/peers.sh`. Some tests run against both
 //! Conclave and etcd, so that a wrong expectation fails on etcd.
 //!
 //! In reading order:

@@ -1,6 +1,6 @@
 //! Defines and parses the command line.
 //!
-//! A command line that etcdctl 3.7.1 accepts has the same meaning here, and one that it rejects gets the same first
+//! A command line that etcdctl 3.7.5 accepts has the same meaning here, and one that it rejects gets the same first
 //! error line and exit code. [`parse`] adapts clap to Go's flag package: `--flag=false`, values that start with a dash,
 //! and repeated flags where the last wins.
 //!

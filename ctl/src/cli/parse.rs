@@ -483,7 +483,7 @@ mod tests {
         assert!(read_line::<TxnLine>(&words("watch a")).is_err());
     }
 
-    /// (command, its flags), of etcdctl 3.7.1.
+    /// (command, its flags), of etcdctl 3.7.5.
     const OF_ETCDCTL: &[(&str, &str)] = &[
         (
             "",

@@ -1,6 +1,6 @@
 //! Prints responses in etcdctl's five output formats.
 //!
-//! Output is byte-identical to etcdctl 3.7.1, and unsupported formats fail with the same error. A test checks the
+//! Output is byte-identical to etcdctl 3.7.5, and unsupported formats fail with the same error. A test checks the
 //! comparison in `docs/conclavectl.md`.
 //!
 //! *Invariants*

@@ -34,7 +34,7 @@ fn warnings(config: &Config) -> Vec<&str> {
     config.deferred_logs.iter().filter(|log| log.warning).map(|log| log.field.1.as_str()).collect()
 }
 
-/// Every flag that etcd 3.7.1 defines, from its `config.go`.
+/// Every flag that etcd 3.7.5 defines, from its `config.go`.
 const ETCD: &str = "advertise-client-urls auth-token auth-token-ttl auto-compaction-mode auto-compaction-retention \
     auto-tls backend-batch-interval backend-batch-limit backend-bbolt-freelist-type bcrypt-cost \
     bootstrap-defrag-threshold-megabytes cert-file cipher-suites client-cert-allowed-hostname client-cert-auth \
@@ -608,9 +608,9 @@ fn help_and_completions_cover_all_flags() {
     assert!(help("raft").contains("--raft-read-timeout") && !help("raft").contains("--cors"));
     assert!(help("LOGGING").contains("--log-level") && help("--log-level").contains("info"));
     assert!(help("xyzzy").starts_with("No flag matches"));
-    let lines = version("3.7.1");
+    let lines = version("3.7.5");
     let lines: Vec<&str> = lines.lines().collect();
-    assert_eq!(lines[0], "etcd Version: 3.7.1");
+    assert_eq!(lines[0], "etcd Version: 3.7.5");
     assert!(lines[1].starts_with("Git SHA: ") && lines[2].starts_with("Go Version: "));
     assert!(lines[3].starts_with("Go OS/Arch: linux/"));
     for shell in ["bash", "zsh", "fish"] {

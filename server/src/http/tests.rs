@@ -88,7 +88,7 @@ fn ok(body: &str) -> (u16, String) {
 #[test]
 fn response_bodies_match_etcd() {
     on_a_member(async |http| {
-        let version = ok("{\"etcdserver\":\"3.7.1\",\"etcdcluster\":\"3.7.0\",\"storage\":\"3.7.0\"}");
+        let version = ok("{\"etcdserver\":\"3.7.5\",\"etcdcluster\":\"3.7.0\",\"storage\":\"3.7.0\"}");
         assert_eq!(get(http, "/version").await, version);
         assert_eq!(get(http, "/health").await, ok("{\"health\":\"true\",\"reason\":\"\"}"));
         assert_eq!(get(http, "/health?serializable=true&exclude=NOSPACE").await.0, 200);
@@ -164,7 +164,7 @@ fn dashboard_metrics_are_exported() {
             "etcd_server_has_leader 1",
             "etcd_server_is_leader 1",
             "etcd_server_quota_backend_bytes 5",
-            "etcd_server_version{server_version=\"3.7.1\"} 1",
+            "etcd_server_version{server_version=\"3.7.5\"} 1",
             "etcd_cluster_version{cluster_version=\"3.7\"} 1",
             "conclave_feature_level 7",
             "etcd_debugging_mvcc_current_revision 1",

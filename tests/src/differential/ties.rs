@@ -1,6 +1,6 @@
 //! Normalizes sort ties, whose order etcd leaves unspecified.
 //!
-//! etcd 3.7.1 uses Go's `sort.Sort`, which is stable only up to twelve elements. Conclave orders ties by key, and this
+//! etcd 3.7.5 uses Go's `sort.Sort`, which is stable only up to twelve elements. Conclave orders ties by key, and this
 //! module does so for both replies. Where a limit cuts through a tie, only the count and sort value of those keys are
 //! compared.
 

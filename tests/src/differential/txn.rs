@@ -104,7 +104,7 @@ impl Script {
 }
 
 /// Returns whether `txn` has an unbounded delete. etcd's duplicate key check misses those, so a later put may hit a
-/// deleted key. With `ignore_value` or `ignore_lease`, etcd 3.7.1 then panics.
+/// deleted key. With `ignore_value` or `ignore_lease`, etcd 3.7.5 then panics.
 fn deletes_to_the_end(txn: &pb::TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestDeleteRange(delete)) => delete.range_end == b"\0"[..],

@@ -60,7 +60,7 @@ fn kubeadm_flags_and_probes_work() -> Result<()> {
             ctl.assert_prints(&["put", "a", "1"], "OK\n")?;
             ctl.assert_prints(&["get", "a"], "a\n1\n")?;
             let (version, _) = pki::get(client, "/version", Some(&node.health))?;
-            assert!(version.contains("{\"etcdserver\":\"3.7.1\""), "{version}");
+            assert!(version.contains("{\"etcdserver\":\"3.7.5\""), "{version}");
             assert!(
                 pki::get(client, "/version", None).is_err(),
                 "{}: a client without a certificate was accepted",
@@ -244,7 +244,7 @@ fn version_and_help_match_etcd() -> Result<()> {
         let version = run("--version")?;
         let names: Vec<&str> = version.lines().filter_map(|line| line.split(": ").next()).collect();
         assert_eq!(names, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"], "{}", kind.name());
-        assert!(version.starts_with("etcd Version: 3.7.1\n"));
+        assert!(version.starts_with("etcd Version: 3.7.5\n"));
         assert!(
             run("--help")?.contains("--listen-client-http-urls"),
             "{}: help must list all flags under this name",

@@ -609,7 +609,7 @@ fn status_and_member_list_describe_the_member() {
         let status: pb::StatusResponse =
             client.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await.unwrap();
         let header = status.header.unwrap();
-        assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.1", "3.7.0"));
+        assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.5", "3.7.0"));
         assert_eq!((status.leader, header.revision), (header.member_id, 2));
         assert!(status.raft_applied_index > 0 && status.raft_index >= status.raft_applied_index);
         assert!(status.errors.is_empty());

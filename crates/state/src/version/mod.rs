@@ -37,7 +37,7 @@ pub use upgrade::{finalizable_level, member_levels};
 use std::fmt;
 
 /// The etcd version whose API is served. Clients use it to select features.
-pub const ETCD: Version = Version { major: 3, minor: 7, patch: 1 };
+pub const ETCD: Version = Version { major: 3, minor: 7, patch: 5 };
 
 /// The highest feature level that an existing cluster reaches without being finalized. Data up to this level has no
 /// record of a finalization.

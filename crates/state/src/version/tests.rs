@@ -23,7 +23,7 @@ fn versions_parse_as_in_go() {
     for text in ["", "3", "v3.6", "3.6.0.0", "3.6.", "3.6.x", "3.-1.0", "3.6-rc", "3.6.0-.", "3. 6.0"] {
         assert_eq!(Version::parse(text), None, "{text}");
     }
-    assert_eq!((ETCD.to_string(), ETCD.minor()), ("3.7.1".to_owned(), v(3, 7, 0)));
+    assert_eq!((ETCD.to_string(), ETCD.minor()), ("3.7.5".to_owned(), v(3, 7, 0)));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use super::*;
 pub(in crate::commands) fn status(member: u64, leader: u64, applied: u64) -> Result<pb::StatusResponse, ProbeError> {
     Ok(pb::StatusResponse {
         header: Some(pb::ResponseHeader { member_id: member, revision: 7, ..Default::default() }),
-        version: "3.7.1".to_owned(),
+        version: "3.7.5".to_owned(),
         leader,
         raft_index: applied,
         raft_applied_index: applied,
