@@ -44,7 +44,12 @@ func (s *Session) Campaign(ctx context.Context, name, value string) (*Lock, erro
 func (l *Lock) Context() context.Context { return l.ctx }
 
 // Fence returns a condition for a transaction of the session's client that must commit only while the lock is held.
+// The package cannot see that transaction's outcome, so this lock then gets no early handover.
 func (l *Lock) Fence() clientv3.Cmp {
+	if !l.session.table.beginWrite(l.entry) {
+		// The key can outlast an early handover, so this condition is never true.
+		return clientv3.Compare(clientv3.CreateRevision(l.Key), "<", 0)
+	}
 	return clientv3.Compare(clientv3.CreateRevision(l.Key), "=", l.Token)
 }
 
@@ -56,21 +61,30 @@ func (l *Lock) Write(ctx context.Context, ops ...clientv3.Op) error {
 			return errors.New("conclave: Write takes only puts and deletes; use Fence in a transaction")
 		}
 	}
-	if l.Context().Err() != nil {
+	if l.Context().Err() != nil || !l.session.table.beginWrite(l.entry) {
 		return ErrLost
 	}
 
 	fence := clientv3.Compare(clientv3.CreateRevision(l.keyInNamespace), "=", l.Token)
 	isHeld, err := commit(ctx, l.session.keys.kv, []clientv3.Cmp{fence}, ops...)
-	if err == nil && !isHeld {
+	if err != nil {
+		// Even a refusal resolves nothing: it may answer a retry, while the first attempt is still on its way.
+		return err
+	}
+	l.session.table.resolveWrite(l.entry)
+	if !isHeld {
 		return ErrLost
 	}
-	return err
+	return nil
 }
 
-// Unlock releases the lock, even if ctx has ended. ctx limits only the wait for the confirmation.
+// Unlock releases the lock, even if ctx has ended. ctx limits only the wait for the confirmation,
+// which Options.EarlyRelease omits.
 func (l *Lock) Unlock(ctx context.Context) error {
 	l.session.table.release(l.entry)
+	if l.session.options.EarlyRelease && l.session.ctx.Err() == nil {
+		return nil
+	}
 	select {
 	case <-l.entry.gone:
 		return nil

@@ -50,6 +50,12 @@ type Options struct {
 	// Namespace is a prefix for the session's locks, fenced writes and registrations.
 	// If etcd's namespace package wraps the client, this must be the same prefix.
 	Namespace string
+	// EarlyRelease makes Unlock return without waiting for the commit. Another session's TryLock can then still fail,
+	// and a process that exits without Close can leave the lock held for Grace.
+	EarlyRelease bool
+	// EarlyHandover lets the next waiter have a lock before its release is committed, if every Write has got its
+	// result and Fence was never called. Do not set it if the program builds its own conditions from Key and Token.
+	EarlyHandover bool
 }
 
 // Session is a lease that is kept alive in the background. It is safe for concurrent use.
@@ -94,6 +100,7 @@ func NewSession(ctx context.Context, client *clientv3.Client, options Options) (
 		end:     func(cause error) { fail(cause); cancel(ErrLost) },
 	}
 	s.table.clock = s.router.clock
+	s.table.earlyHandover = options.EarlyHandover
 	first, err := s.openFirst(ctx)
 	if err != nil {
 		s.end(err)

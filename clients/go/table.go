@@ -33,6 +33,11 @@ type acquisition struct {
 	request    *pb.AcquireLock
 	isGranted  bool
 	isReleased bool
+	// unresolvedWrites counts the fenced writes whose outcome is unknown.
+	unresolvedWrites int
+	// writesCompleted is the release's promise that no fenced write can still be applied. The member may then grant
+	// the lock to the next waiter while this key still exists.
+	writesCompleted bool
 }
 
 // lockTable has the locks that a session holds or waits for. No method waits for the network.
@@ -47,6 +52,8 @@ type acquisition struct {
 type lockTable struct {
 	session context.Context
 	clock   *clock
+	// earlyHandover is set before the first acquisition.
+	earlyHandover bool
 	// Both are instants, and change under the mutex. From lateFrom on, the next promise should have arrived.
 	safeUntil atomic.Int64
 	lateFrom  atomic.Int64
@@ -106,8 +113,23 @@ func (t *lockTable) release(entry *acquisition) {
 	entry.stop(nil)
 	if !entry.isReleased && t.entries[entry.request.Id] != nil {
 		entry.isReleased = true
+		entry.writesCompleted = t.earlyHandover && entry.unresolvedWrites == 0
 		t.send(entry)
 	}
+}
+
+// beginWrite counts a fenced write as unresolved. It returns false if the release has promised that none will follow.
+func (t *lockTable) beginWrite(entry *acquisition) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	entry.unresolvedWrites++
+	return !entry.writesCompleted
+}
+
+func (t *lockTable) resolveWrite(entry *acquisition) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	entry.unresolvedWrites--
 }
 
 // attach resumes on a stream, and ignores all earlier ones from now on.
@@ -224,7 +246,8 @@ func (t *lockTable) applyPromise(askedAt instant, safeMs int64) {
 func (t *lockTable) send(entry *acquisition) {
 	request := &pb.LockSessionRequest{}
 	if entry.isReleased {
-		request.Request = &pb.LockSessionRequest_Release{Release: &pb.ReleaseLock{Id: entry.request.Id}}
+		release := &pb.ReleaseLock{Id: entry.request.Id, WritesCompleted: entry.writesCompleted}
+		request.Request = &pb.LockSessionRequest_Release{Release: release}
 	} else {
 		request.Request = &pb.LockSessionRequest_Acquire{Acquire: proto.CloneOf(entry.request)}
 	}

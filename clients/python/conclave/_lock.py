@@ -49,7 +49,7 @@ class Lock(LockBase):
         """
         entry = self._releasable()
         self._table.release(entry)
-        entry.gone.wait(self._core.timeout)
+        self._await_release(entry)
         self._check_release()
 
     def cancel(self) -> None:
@@ -86,7 +86,7 @@ class Lock(LockBase):
         entry, loss = self._leave_block()
         has_seen_loss = entry.is_loss_polled or getattr(self._session._polled, "is_lost", False)
         if loss is None:
-            entry.gone.wait(self._core.timeout)
+            self._await_release(entry)
         elif error_type is None and not (entry.only_polls and has_seen_loss):
             raise loss
 
@@ -102,6 +102,10 @@ class Lock(LockBase):
         except BaseException:
             self._table.release(entry)
             raise
+
+    def _await_release(self, entry: Acquisition) -> None:
+        if not self._session._early_release:
+            entry.gone.wait(self._core.timeout)
 
     def _caller(self) -> object:
         return threading.current_thread()

@@ -313,7 +313,7 @@ class LockBase(ABC):
                 request.success.add(delete=etcd.DeleteRangeRequest(key=self._core.key(key)))
             else:
                 request.success.add(put=etcd.PutRequest(key=self._core.key(key), value=as_bytes(value)))
-        if entry.error or not self._transact_while_protected(request):
+        if not self._table.write(entry, lambda: self._transact_while_protected(request)):
             raise LostError(f"lock {self._name!r} was lost, so nothing was written")
 
     def _transact_while_protected(self, request: etcd.TxnRequest) -> bool:

@@ -52,9 +52,23 @@ class Session(Closable):
     It ends `ttl` seconds after this process falls silent, or `grace` seconds (by default half of `ttl`) after its
     connection closes. Locks are protected for at most `grace` from the last heartbeat, so choose at least twice the
     longest outage that they must survive.
+
+    With `early_release`, releasing a lock does not wait for the commit. Another session can then still find it held,
+    and a process that exits without `close` can leave it held for `grace`.
+
+    With `early_handover`, the next waiter may get a lock before its release is committed, if every `put` and `write`
+    under it has got its result. Do not set it if the program builds its own conditions from a lock's key and token.
     """
 
-    def __init__(self, client: Client, *, ttl: float = 10.0, grace: float | None = None) -> None:
+    def __init__(
+        self,
+        client: Client,
+        *,
+        ttl: float = 10.0,
+        grace: float | None = None,
+        early_release: bool = False,
+        early_handover: bool = False,
+    ) -> None:
         self._ttl = ttl
         self._grace = ttl / 2 if grace is None else grace
         if not (1 <= ttl <= 86400 and 0.1 <= self._grace <= ttl):
@@ -63,7 +77,8 @@ class Session(Closable):
         self.id = 0
         self._interval = heartbeat_interval(ttl, self._grace)
         self._core = core_of(client)
-        self._table = LockTable(self._core.watchdog)
+        self._early_release = early_release
+        self._table = LockTable(self._core.watchdog, early_handover=early_handover)
         self._stream_numbers = itertools.count(1)
         # When the last request that got a status was sent.
         self._last_heard = 0.0

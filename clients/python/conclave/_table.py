@@ -8,6 +8,7 @@ The response to a heartbeat promises that the session will not expire before a c
 locks are *protected*. If that time passes without a new promise, they are *unprotected*, and the holders are told.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import grpc
@@ -62,6 +63,8 @@ class Acquisition:
     is_sent: bool = False
     is_released: bool = False
     is_in_block: bool = False
+    # The fenced writes whose outcome is unknown. While there is one, the next waiter must await the release's commit.
+    unresolved_writes: int = 0
     # The program's latest look at `protected` showed the loss.
     is_loss_polled: bool = False
     # The program has used neither `lost` nor a fenced write, whose users expect LostError at the end of a block.
@@ -84,15 +87,16 @@ class Acquisition:
 
 
 class LockTable:
-    """Thread-safe. No method waits for the network."""
+    """Thread-safe. Only `write` waits for the network."""
 
-    def __init__(self, watchdog: Watchdog) -> None:
+    def __init__(self, watchdog: Watchdog, *, early_handover: bool = False) -> None:
         self.ended = Signal()
         # Set when an administrator asks the acquisition of `lead` to leave. `lead` then closes the session.
         self.handover = Signal()
         self._last_id = 0
         self.mutex = Condition()
         self._watchdog = watchdog
+        self._early_handover = early_handover
         self._end_reason = ""
         self._safe_until = 0.0
         self._max_request_bytes = 0
@@ -130,6 +134,18 @@ class LockTable:
             if entry.token:
                 for sibling in entry.siblings:
                     self._grant(sibling)
+
+    def write(self, entry: Acquisition, transact: Callable[[], bool]) -> bool:
+        """Make a fenced write unless the acquisition has ended, and return whether it was applied."""
+        with self.mutex:
+            if entry.error:
+                return False
+            entry.unresolved_writes += 1
+        # Even a refusal resolves nothing: it may answer a retry, while the first attempt is still on its way.
+        is_applied = transact()
+        with self.mutex:
+            entry.unresolved_writes -= 1
+        return is_applied
 
     def attach(self, stream: Stream, start: StartSession) -> None:
         """Resume on `stream`, and ignore all earlier streams from now on."""
@@ -196,7 +212,9 @@ class LockTable:
         assert self._stream is not None
         entry.is_sent = True
         if entry.is_released:
-            self._stream.send(LockSessionRequest(release=ReleaseLock(id=entry.request.id)))
+            writes_completed = self._early_handover and entry.unresolved_writes == 0
+            release = ReleaseLock(id=entry.request.id, writes_completed=writes_completed)
+            self._stream.send(LockSessionRequest(release=release))
         else:
             self._stream.send(LockSessionRequest(acquire=entry.request))
 

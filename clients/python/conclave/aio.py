@@ -161,8 +161,20 @@ class _Opened[Resource: _session.Session | _service.Registration]:
 class Session(_Opened[_session.Session]):
     """See `conclave.Session`."""
 
-    def __init__(self, client: _client.Client, *, ttl: float = 10.0, grace: float | None = None) -> None:
-        super().__init__(lambda: _session.Session(client, ttl=ttl, grace=grace))
+    def __init__(
+        self,
+        client: _client.Client,
+        *,
+        ttl: float = 10.0,
+        grace: float | None = None,
+        early_release: bool = False,
+        early_handover: bool = False,
+    ) -> None:
+        super().__init__(
+            lambda: _session.Session(
+                client, ttl=ttl, grace=grace, early_release=early_release, early_handover=early_handover
+            )
+        )
 
     @property
     def id(self) -> int:
@@ -246,7 +258,7 @@ class Lock(LockBase):
             return
         entry, loss = self._leave_block()
         if loss is None:
-            await _wait(entry.gone, self._core.timeout)
+            await self._await_release(entry)
         elif error_type is None:
             raise loss
 
@@ -267,8 +279,12 @@ class Lock(LockBase):
 
     async def _release(self, entry: Acquisition) -> None:
         self._table.release(entry)
-        await _wait(entry.gone, self._core.timeout)
+        await self._await_release(entry)
         self._check_release()
+
+    async def _await_release(self, entry: Acquisition) -> None:
+        if not self._session._early_release:
+            await _wait(entry.gone, self._core.timeout)
 
     def _caller(self) -> object:
         try:
