@@ -34,6 +34,19 @@ func heartbeatInterval(options Options) time.Duration {
 	return max(proportional, min(options.Grace/4, defaultHeartbeatInterval))
 }
 
+// heartbeatWait returns the time from one heartbeat to the next, which it moves back to a multiple of a tenth of the
+// interval on the wall clock. The heartbeats of a fleet then arrive in bursts, each of which wakes a member only once.
+// The wait itself is monotonic, so a step of the wall clock costs at most that tenth, once.
+func heartbeatWait(interval time.Duration, last time.Time) time.Duration {
+	spacing := interval / 10
+	offset := last.Sub(last.Truncate(spacing))
+	// A wall clock that runs slow puts each heartbeat just before its multiple, which must not shorten every wait.
+	if offset > spacing-spacing/20 {
+		return interval
+	}
+	return interval - offset
+}
+
 // heartbeatGroup lets the sessions of one connection share their heartbeats.
 //
 // Streams with equal timeouts form teams. A heartbeat of a team's sender names the other streams, and the member's
@@ -180,9 +193,10 @@ func (p *participant) timeUntilDue(lastHeard time.Time) (remaining time.Duration
 		return 0, silentSince
 	case p.reliesOnSender:
 		return math.MaxInt64, time.Time{}
-	default:
-		return heartbeatInterval(p.options) - min(time.Since(lastHeard), time.Since(p.lastPromise)), time.Time{}
+	case p.lastPromise.After(lastHeard):
+		lastHeard = p.lastPromise
 	}
+	return heartbeatWait(heartbeatInterval(p.options), lastHeard) - time.Since(lastHeard), time.Time{}
 }
 
 // beginHeartbeat returns the streams that a heartbeat sent at now must name.

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -102,6 +103,56 @@ func TestLongerSessionsOfOneConnectionOutlastAnOutageOfHalfAGracePeriod(t *testi
 		must(lock.session.Lock(ctx, fmt.Sprint(t.Name(), "-after", number)))
 		must(0, context.Cause(lock.Context()))
 	}
+}
+
+func TestHeartbeatsGatherOnAGridAndKeepTheirRate(t *testing.T) {
+	t.Parallel()
+	const interval, spacing, lateness = time.Second, 100 * time.Millisecond, 300 * time.Microsecond
+	for _, step := range []time.Duration{0, 30 * time.Millisecond, -30 * time.Millisecond, time.Hour + spacing/10, -time.Hour - spacing/10} {
+		for phase := time.Duration(0); phase < interval; phase += 7 * time.Millisecond {
+			wall := time.Unix(1_800_000_000, 0).Add(phase)
+			var saved time.Duration
+			for number := range 100 {
+				wait := heartbeatWait(interval, wall)
+				if wait > interval || wait < interval-spacing {
+					t.Fatalf("at %v, the wait is %v", wall, wait)
+				}
+				saved += interval - wait - lateness
+				if wall = wall.Add(wait + lateness); number == 50 {
+					wall = wall.Add(step)
+				}
+			}
+			if offset := time.Duration(wall.UnixNano()) % spacing; offset != lateness || saved > 2*spacing {
+				t.Fatalf("phase %v, step %v: the last heartbeat is %v off the grid, and %v early", phase, step, offset, saved)
+			}
+		}
+	}
+}
+
+func TestASlowWallClockAddsAlmostNoHeartbeats(t *testing.T) {
+	t.Parallel()
+	wall := time.Unix(1_800_000_000, 0)
+	var elapsed time.Duration
+	for range 1000 {
+		wait := heartbeatWait(time.Second, wall)
+		elapsed += wait
+		wall = wall.Add(wait - wait/10_000)
+	}
+	if elapsed < 995*time.Second {
+		t.Errorf("1000 heartbeats took %v", elapsed)
+	}
+}
+
+func TestASessionsHeartbeatIsDueOnTheGrid(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		alone := newParticipant(&heartbeatGroup{}, nil, Options{TTL: 10 * time.Second, Grace: 5 * time.Second})
+		time.Sleep(130 * time.Millisecond)
+		alone.awaitDue(t.Context(), time.Now().Add(-10*time.Millisecond))
+		if now := time.Now(); now.Second() != 1 || now.Nanosecond() != 100_000_000 {
+			t.Error(now)
+		}
+	})
 }
 
 // newTeam returns a sender, and streams that have each had one promise from it.

@@ -32,6 +32,18 @@ def heartbeat_interval(ttl: float, grace: float) -> float:
     return max(proportional, min(grace / 4, DEFAULT_INTERVAL_S))
 
 
+def heartbeat_wait(interval: float, last_wall_time: float) -> float:
+    """Return the time from one heartbeat to the next, moved back to a multiple of a tenth of the interval.
+
+    The heartbeats of a fleet then arrive in bursts, each of which wakes a member only once. The wait itself is
+    monotonic, so a step of the wall clock costs at most that tenth, once.
+    """
+    spacing = interval / 10
+    offset = last_wall_time % spacing
+    # A wall clock that runs slow puts each heartbeat just before its multiple, which must not shorten every wait.
+    return interval if offset > 0.95 * spacing else interval - offset
+
+
 class HeartbeatGroup:
     """The session streams of one connection."""
 

@@ -13,6 +13,7 @@ import random
 import socket
 import sys
 import threading
+import time
 from contextlib import suppress
 
 import grpc
@@ -23,7 +24,7 @@ from ._balancer import CALL_COPY_DELAY_S, URGENT_COPY_DELAY_S, Call, Copy
 from ._client import Client, Closable, core_of
 from ._connection import ATTEMPT_TIMEOUT_S, RETRY_PAUSE_S, Connection, Metadata
 from ._errors import ClosedError, ConclaveError, DeniedError, LostError, OutdatedLoginError, UnavailableError, log
-from ._heartbeats import DEFAULT_INTERVAL_S, Participant, heartbeat_interval
+from ._heartbeats import DEFAULT_INTERVAL_S, Participant, heartbeat_interval, heartbeat_wait
 from ._router import CALL_OVERDUE_S
 from ._stream import Stream
 from ._table import LockTable
@@ -239,7 +240,8 @@ class Session(Closable):
         numbers = itertools.count(1)
         while not self.ended:
             last_heard = self._last_heard
-            if not self._is_unconfirmed_after(stream, last_heard, self._interval):
+            wait = heartbeat_wait(self._interval, time.time() - (_clock.now() - last_heard))
+            if not self._is_unconfirmed_after(stream, last_heard, wait):
                 continue
 
             self._core.renew_token_if_due()
@@ -249,7 +251,7 @@ class Session(Closable):
             if others is None:
                 # The wait for the promise comes out of the timeout, so a silent member is noticed no later.
                 delay = min(self._interval, DEFAULT_INTERVAL_S) / 4
-                if not self._is_unconfirmed_after(stream, last_heard, self._interval + delay):
+                if not self._is_unconfirmed_after(stream, last_heard, wait + delay):
                     continue
                 sent = _clock.now()
                 timeout -= delay

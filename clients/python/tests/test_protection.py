@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from itertools import product
 from unittest.mock import patch
 
 from support import TIMEOUT_S, SessionTestCase
@@ -15,7 +16,7 @@ from conclave import (
     get,
 )
 from conclave._connection import Connection
-from conclave._heartbeats import heartbeat_interval
+from conclave._heartbeats import heartbeat_interval, heartbeat_wait
 from conclave._stream import Stream
 
 
@@ -47,6 +48,25 @@ class ProtectionTest(SessionTestCase):
             began = time.monotonic()
             time.sleep(3)
         self.assertLessEqual(send.call_count, 1 + (time.monotonic() - began) / 6)
+
+    def test_heartbeats_gather_on_a_grid_and_keep_their_rate(self) -> None:
+        lateness = 0.0003
+        for step, phase_ms in product([0, 0.03, -0.03, 3600.01, -3600.01], range(0, 1000, 7)):
+            wall = 1_800_000_000 + phase_ms / 1000
+            elapsed = 0.0
+            for number in range(100):
+                wait = heartbeat_wait(1, wall)
+                self.assertTrue(0.9 <= wait <= 1, (wall, wait))
+                elapsed += wait + lateness
+                wall += wait + lateness + (step if number == 50 else 0)
+            self.assertAlmostEqual(wall % 0.1, lateness, places=5)
+            self.assertGreater(elapsed, 100 - 2 * 0.1)
+
+    def test_a_slow_wall_clock_adds_almost_no_heartbeats(self) -> None:
+        elapsed = 0.0
+        for _ in range(1000):
+            elapsed += heartbeat_wait(1, 1_800_000_000 + elapsed * 0.9999)
+        self.assertGreater(elapsed, 995)
 
     def test_a_block_that_lost_its_lock_raises(self) -> None:
         with self.assertRaisesRegex(LostError, "deleted"), self.lock:
