@@ -396,13 +396,13 @@ func TestInstancesAreReadInPages(t *testing.T) {
 	client, _ := connect(t)
 	for host := range 3 {
 		var puts []clientv3.Op
-		for port := range pageKeys / 2 {
+		for port := range minPageKeys / 2 {
 			address := fmt.Sprintf("a%d:%d", host, port+1)
 			puts = append(puts, clientv3.OpPut("paged/"+address, must(Instance{Address: address}.encode())))
 		}
 		must(commit(t.Context(), client, nil, puts...))
 	}
-	if found := must(Instances(t.Context(), client, "paged")); len(found) != 3*pageKeys/2 {
+	if found := must(Instances(t.Context(), client, "paged")); len(found) != 3*minPageKeys/2 {
 		t.Fatal(len(found))
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"iter"
 	"slices"
 
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -19,10 +20,34 @@ type ServiceChanges struct {
 
 // Instances returns the instances of a service, including unhealthy ones. Invalid records are logged and skipped.
 func Instances(ctx context.Context, client *clientv3.Client, service string) ([]Instance, error) {
-	keys, _, err := children(client, service).list(ctx)
-	listed := newRoster(service)
-	listed.replace(keys)
-	return cloneInstances(listed.instances()), err
+	listed, _, err := children(client, service).list(ctx)
+	return instancesOf(service, listed), err
+}
+
+// instancesOf sorts listed, and returns the same instances as a roster, whose indexes only a watch needs.
+func instancesOf(service string, listed []*mvccpb.KeyValue) []Instance {
+	slices.SortFunc(listed, compareAge)
+	prefix := service + "/"
+	chosen := make([]rosterEntry, 0, len(listed))
+	positions := make(map[string]int, len(listed))
+	for _, kv := range listed {
+		entry := rosterEntry{kv: kv}
+		if entry.id, entry.instance = decodeChild(prefix, string(kv.Key), kv.Value); entry.instance == nil {
+			continue
+		}
+		if position, isShared := positions[entry.id]; !isShared {
+			positions[entry.id] = len(chosen)
+			chosen = append(chosen, entry)
+		} else if comparePreference(&entry, &chosen[position]) > 0 {
+			chosen[position] = entry
+		}
+	}
+
+	instances := slices.Grow([]Instance(nil), len(chosen))
+	for _, entry := range chosen {
+		instances = append(instances, *entry.instance)
+	}
+	return instances
 }
 
 // WatchInstances follows the result of Instances, in the manner of WatchLeader. A slow reader gets only the newest list.

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"math/rand/v2"
 	"reflect"
+	"slices"
 	"testing"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -64,6 +65,9 @@ func TestReportedChangesAddUpToAFreshListing(t *testing.T) {
 		fresh.replace(keys)
 		if !reflect.DeepEqual(known, fresh.takeChanges().Updated) || !reflect.DeepEqual(followed.instances(), fresh.instances()) {
 			t.Fatal(known, keys)
+		}
+		if listed := instancesOf("web", slices.Collect(maps.Values(keys))); !reflect.DeepEqual(listed, cloneInstances(fresh.instances())) {
+			t.Fatal(listed, keys)
 		}
 	}
 }

@@ -83,7 +83,7 @@ func (r *roster) put(kv *mvccpb.KeyValue) {
 		}
 		entry.id, entry.instance = known.id, known.instance
 	} else {
-		entry.id, entry.instance = r.decode(key, kv.Value)
+		entry.id, entry.instance = decodeChild(r.prefix, key, kv.Value)
 	}
 
 	r.remove(key)
@@ -131,13 +131,14 @@ func (r *roster) edit(entry *rosterEntry, change func([]*rosterEntry) []*rosterE
 	}
 }
 
-func (r *roster) decode(key string, value []byte) (string, *Instance) {
+// decodeChild returns the ID and the instance that a key under prefix stands for, or nil if there is none.
+func decodeChild(prefix, key string, value []byte) (string, *Instance) {
 	instance, ok := decodeInstance(value)
 	if !ok {
 		slog.Warn("conclave: ignoring a key that is not a service record", "key", key)
 		return "", nil
 	}
-	id := strings.TrimPrefix(key, r.prefix)
+	id := strings.TrimPrefix(key, prefix)
 	if id == instance.Address || spareSuffix.ReplaceAllString(id, "") == instance.Address {
 		return instance.Address, &instance
 	}
@@ -174,21 +175,24 @@ func (r *roster) takeChanges() ServiceChanges {
 	return changes
 }
 
-// representative returns the latest record that takes calls, or else the latest one. It is nil if there is none.
+// representative returns the preferred one of the records that share an ID, or nil if there is none.
 func representative(sharing []*rosterEntry) *Instance {
 	if len(sharing) == 0 {
 		return nil
 	}
-	return slices.MaxFunc(sharing, func(a, b *rosterEntry) int {
-		switch {
-		case a.instance.takesCalls() == b.instance.takesCalls():
-			return cmp.Compare(a.kv.ModRevision, b.kv.ModRevision)
-		case a.instance.takesCalls():
-			return 1
-		default:
-			return -1
-		}
-	}).instance
+	return slices.MaxFunc(sharing, comparePreference).instance
+}
+
+// comparePreference prefers the latest record that takes calls, or else the latest one.
+func comparePreference(a, b *rosterEntry) int {
+	switch {
+	case a.instance.takesCalls() == b.instance.takesCalls():
+		return cmp.Compare(a.kv.ModRevision, b.kv.ModRevision)
+	case a.instance.takesCalls():
+		return 1
+	default:
+		return -1
+	}
 }
 
 func isSameInstance(a, b *Instance) bool { return a == b || reflect.DeepEqual(a, b) }

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -43,7 +44,7 @@ func putChild(name string, number, size int) clientv3.Op {
 	return clientv3.OpPut(fmt.Sprint(name, "/", number), strings.Repeat("x", size))
 }
 
-func listChildren(ctx context.Context, client *clientv3.Client, name string) snapshot {
+func listChildren(ctx context.Context, client *clientv3.Client, name string) []*mvccpb.KeyValue {
 	keys, _, err := children(client, name).list(ctx)
 	return must(keys, err)
 }

@@ -3,7 +3,6 @@ package conclave
 import (
 	"cmp"
 	"context"
-	"errors"
 	"iter"
 	"maps"
 	"reflect"
@@ -14,7 +13,6 @@ import (
 
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/namespace"
 	"google.golang.org/grpc"
@@ -22,11 +20,7 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-const (
-	pageKeys     = 250
-	maxListings  = 5
-	restartPause = 500 * time.Millisecond
-)
+const restartPause = 500 * time.Millisecond
 
 // Leadership describes an election's leader. It is the zero value while there is none.
 type Leadership struct {
@@ -69,6 +63,14 @@ func identity[T any](value T) T { return value }
 
 // snapshot is the content of a range at one revision.
 type snapshot map[string]*mvccpb.KeyValue
+
+func newSnapshot(listed []*mvccpb.KeyValue) snapshot {
+	keys := make(snapshot, len(listed))
+	for _, kv := range listed {
+		keys[string(kv.Key)] = kv
+	}
+	return keys
+}
 
 func (s snapshot) oldestFirst() []*mvccpb.KeyValue {
 	return slices.SortedFunc(maps.Values(s), compareAge)
@@ -122,47 +124,17 @@ func children(client *clientv3.Client, name string) keyRange {
 	return newKeyRange(client, "", name+"/", name+"0")
 }
 
-// list reads the range in pages, and starts again if their revision is compacted meanwhile.
-func (r keyRange) list(ctx context.Context) (keys snapshot, revision int64, err error) {
-	for range maxListings {
-		if keys, revision, err = r.readPages(ctx); !errors.Is(err, rpctypes.ErrCompacted) {
-			break
-		}
-	}
-	return keys, revision, err
-}
-
-func (r keyRange) readPages(ctx context.Context) (snapshot, int64, error) {
-	var keys snapshot
-	var revision int64
-	for from := r.first; ; {
-		page, err := get(ctx, r.kv, from, clientv3.WithRange(r.end), clientv3.WithLimit(pageKeys), clientv3.WithRev(revision))
-		if err != nil {
-			return nil, 0, err
-		}
-		if keys == nil {
-			keys, revision = make(snapshot, page.Count), page.Header.Revision
-		}
-		for _, kv := range page.Kvs {
-			keys[string(kv.Key)] = kv
-			from = string(kv.Key) + "\x00"
-		}
-		if !page.More {
-			return keys, revision, nil
-		}
-	}
-}
-
 // follow calls visit with each state of the range. It returns nil when visit returns false.
 func (r keyRange) follow(ctx context.Context, visit visitor) error {
 	ctx = clientv3.WithRequireLeader(ctx)
 	for {
 		began := time.Now()
 		// If a watch fails for a lasting cause, the next listing reports it.
-		keys, revision, err := r.list(ctx)
+		listed, revision, err := r.list(ctx)
 		if err != nil && !awaitNewPassword(ctx, r.client, err) && !r.isTokenFileRefused(err) {
 			return err
 		}
+		keys := newSnapshot(listed)
 		if err == nil && !r.followListing(ctx, keys, revision, keys.transferTime(time.Since(began)), visit) {
 			return nil
 		}
