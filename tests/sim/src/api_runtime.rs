@@ -36,7 +36,7 @@ use prost::Message;
 use tokio::{
     runtime::Runtime,
     sync::{mpsc, oneshot, watch},
-    task::{LocalSet, yield_now},
+    task::{JoinHandle, LocalSet, yield_now},
     time::Instant,
 };
 
@@ -93,7 +93,8 @@ impl Wake for Woken {
     }
 }
 
-type Output = Rc<RefCell<Vec<(StreamId, Frame)>>>;
+/// The frames that handlers have sent.
+pub(super) type Output = Rc<RefCell<Vec<(StreamId, Frame)>>>;
 
 pub(super) struct ApiRuntime {
     tasks: LocalSet,
@@ -196,11 +197,26 @@ impl ApiRuntime {
         });
     }
 
+    /// Starts the handler of a unary call that must succeed.
+    pub(super) fn call(&self, method: Method, request: Bytes) -> JoinHandle<()> {
+        let api = Rc::clone(&self.api);
+        self.tasks.spawn_local(async move {
+            let mut started = start_call(api, method, ConnectionState::default()).expect("the member serves");
+            let mut responses = started.unary(request).await.expect("the call succeeds");
+            assert!(matches!(responses.next().await, Some(Ok(_))), "the call has no response");
+        })
+    }
+
     /// Starts the handler of a `LockSession` stream.
     pub(super) fn accept(&self, id: StreamId) -> StreamInput {
+        self.accept_with_output(id, Rc::clone(&self.output))
+    }
+
+    /// Like [`ApiRuntime::accept`], but the stream's frames go to `output`.
+    pub(super) fn accept_with_output(&self, id: StreamId, output: Output) -> StreamInput {
         let (requests, received) = mpsc::unbounded_channel();
         let (reset, is_reset) = oneshot::channel();
-        let (api, connection, output) = (Rc::clone(&self.api), self.connection.clone(), Rc::clone(&self.output));
+        let (api, connection) = (Rc::clone(&self.api), self.connection.clone());
         self.tasks.spawn_local(async move {
             let send = |frame: Frame| output.borrow_mut().push((id, frame));
             let reason = tokio::select! {

@@ -41,6 +41,8 @@ pub struct Counts {
     pub kills: u64,
     pub errors: u64,
     pub flips: u64,
+    /// Of files and of directories.
+    pub syncs: u64,
 }
 
 /// A disk with directories. Clones share state.
@@ -468,6 +470,7 @@ impl LogIo for SimDir {
 
     fn sync_dir(&self) -> io::Result<()> {
         let (mut state, fault) = self.change()?;
+        state.counts.syncs += 1;
         if fault.is_none() {
             let dir = state.dirs.get_mut(&self.name).expect("made with the handle");
             dir.durable.clone_from(&dir.names);
@@ -504,6 +507,7 @@ impl LogIo for SimDir {
 
     fn sync_data(&self, file: &SimFile) -> io::Result<()> {
         let (mut state, mut fault) = self.change()?;
+        state.counts.syncs += 1;
         if state.dies_in_sync.as_ref() == Some(&self.name) {
             state.dead = true;
             fault = Some(Fault::Crash);

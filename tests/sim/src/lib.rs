@@ -24,6 +24,8 @@
 //!
 //! A run counts the states that it reached. [`Counts::missing`] lists those that a campaign should have reached and did not.
 //!
+//! Runs without faults count the round trips and syncs of single calls ([`waits`]).
+//!
 //! # Data loss
 //! All members may lose their unsynced data at once. Only a minority at a time may lose synced data (`corruption`, `nemesis`), and
 //! only after every initial member has completed its first start. A member with a corrupt log must recover. A member with
@@ -43,6 +45,7 @@ pub mod observation;
 pub mod permissions;
 pub mod situation;
 pub mod table;
+pub mod waits;
 
 mod api_runtime;
 mod commands;

@@ -29,6 +29,8 @@ pub(super) struct Network {
     last: BTreeMap<Link, u64>,
     /// How many messages each link still loses.
     burst: BTreeMap<Link, u32>,
+    /// Added to the random delay of every message.
+    pub(super) added_delay_us: u64,
 }
 
 impl Network {
@@ -92,7 +94,7 @@ impl Network {
         (0..=u32::from(doubled))
             .map(|_| {
                 let default = options.network_us;
-                let mut delay = rng.random_range(default / 2..=default * 2);
+                let mut delay = self.added_delay_us + rng.random_range(default / 2..=default * 2);
                 if options.reorder && rng.random_ratio(1, LATE_ONE_IN) {
                     delay += rng.random_range(0..default * 100);
                 }

@@ -3,6 +3,7 @@
 use conclave_sim::{
     Case, Counts, FIRST_SEED_WITH_SITUATION, FIRST_SEED_WITH_THEME, Options, Theme, World,
     situation::{Data, Origin},
+    waits::{self, Operation, Role, Wait},
 };
 
 /// Simulated time per seed before faults stop.
@@ -365,4 +366,32 @@ fn seeds_reach_their_situations() {
     let Counts { founders_replaced, read_replicas_added, upgrades, rejected_by_alarms, .. } =
         in_situations((FIRST_SEED_WITH_SITUATION..).take(100));
     assert!(![founders_replaced, read_replicas_added, upgrades, rejected_by_alarms].contains(&0));
+}
+
+/// A count that falls fails too, so that the page never allows more than is needed.
+#[test]
+fn calls_wait_for_the_documented_round_trips_and_syncs() {
+    let change = |is_on_one_member, writes_completed| Operation::ChangeOfHolder { is_on_one_member, writes_completed };
+    let rows = [
+        ("Put", Operation::Put),
+        ("Linearizable get", Operation::LinearizableGet),
+        ("Free lock", Operation::FreeLock),
+        ("Change of holder", change(true, false)),
+        ("The same, with `writes_completed`", change(true, true)),
+        ("The same, from another follower", change(false, true)),
+        ("etcd's mutex: a delete and two gets", Operation::ChangeOfEtcdHolder),
+    ];
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/testing.md");
+    let page = std::fs::read_to_string(page).expect("the page exists");
+
+    for seed in 1..=3 {
+        let lines = rows.map(|(label, operation)| {
+            let [round_trips, syncs] = [Wait::RoundTrip, Wait::Sync].map(|wait| {
+                [Role::Leader, Role::Follower].map(|role| waits::count(wait, operation, role, seed).to_string())
+            });
+            format!("| {label} | {} | {} |\n", round_trips.join("; "), syncs.join("; "))
+        });
+        let table = lines.concat();
+        assert!(page.contains(&table), "seed {seed} has other counts than docs/internals/testing.md:\n{table}");
+    }
 }

@@ -39,7 +39,7 @@ impl World {
     }
 
     /// Returns a serving member's handlers, which start with `seed` at their first use.
-    pub(super) fn api_of(&mut self, member: usize, seed: u64) -> &ApiRuntime {
+    pub(crate) fn api_of(&mut self, member: usize, seed: u64) -> &ApiRuntime {
         let machine = &mut self.machines[member];
         let clock_us = machine.local_us(self.schedule.now_us());
         let running = machine.member.as_mut().expect("the member serves");
