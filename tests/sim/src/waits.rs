@@ -25,12 +25,12 @@ const MEMBERS: usize = 3;
 /// Long enough to elect a leader, and to commit its own first entries.
 const START_US: u64 = 10_000_000;
 const DELAY_US: u64 = 100_000;
-/// The usual duration of whatever is not delayed.
+/// The usual duration of the steps and messages that are not delayed.
 const BRIEF_US: u64 = 20;
-/// What a call may take beyond its delays. More than this is a wait for a timer.
+/// The time that a call may take beyond its delays. More than this is a wait for a timer.
 const TOLERANCE_US: u64 = 5_000;
 const API_TIMER_INTERVAL_US: u64 = 1_000;
-/// Long enough for every member to sync and apply what was sent before.
+/// Long enough for every member to sync and apply the earlier entries.
 const REST_US: u64 = 3 * DELAY_US;
 const TIMEOUT_US: u64 = 10_000_000;
 /// So long that a session needs no heartbeat.
@@ -41,7 +41,7 @@ const NAME: Bytes = Bytes::from_static(b"measured");
 /// Each session makes one acquisition, with this ID.
 const ACQUISITION: u64 = 1;
 
-/// What is measured, from its arrival at a member to the response.
+/// An operation is timed from its arrival at a member to the response.
 #[derive(Clone, Copy, Debug)]
 pub enum Operation {
     Put,
@@ -53,7 +53,7 @@ pub enum Operation {
         is_on_one_member: bool,
         writes_completed: bool,
     },
-    /// What etcd's clients send for a change of holder: a delete, and then two linearizable gets.
+    /// The requests of etcd's clients for a change of holder: a delete, and then two linearizable gets.
     ChangeOfEtcdHolder,
 }
 
@@ -64,7 +64,7 @@ pub enum Role {
     Follower,
 }
 
-/// What is counted.
+/// The kind of wait to count.
 #[derive(Clone, Copy, Debug)]
 pub enum Wait {
     /// A message in one direction counts as a half.
