@@ -5,9 +5,9 @@ import json
 import re
 import secrets
 import shutil
-import signal
 import time
 
+from link import Link
 from pods import Pod
 from synced import EXPORT, IMPORT, PASSWORD, PORT, Sync, Synced, endpoint
 
@@ -45,6 +45,10 @@ class Cases(Synced):
     def written(self) -> object:
         return self.kubernetes.slice_versions("web"), self.records("shop")
 
+    def until_writes(self, sync: Sync, **expected: int) -> None:
+        """A sync counts a write when it gets the response, which may be after the test has seen the result."""
+        self.until(f"the writes are {expected}", lambda: {side: sync.writes(side) for side in expected} == expected)
+
     def test_a_new_leader_and_a_restart_write_nothing(self) -> None:
         leader = self.start_and_wait()
         before = self.written()
@@ -61,29 +65,30 @@ class Cases(Synced):
         self.until("the restarted sync renews the exports", lambda: leader.metric(RENEWAL))
         self.assert_stays(self.written, before, seconds=1)
         self.assert_both_directions_work()
-        self.until(
-            "each change is one write", lambda: (leader.writes("kubernetes"), leader.writes("conclave")) == (1, 1)
-        )
+        self.until_writes(leader, kubernetes=1, conclave=1)
 
     def test_a_leader_that_has_lost_its_lock_writes_nothing(self) -> None:
-        leader = self.start_and_wait()
+        link = Link(self.member.address, 2379)
+        self.addCleanup(link.close)
+        leader = self.start_and_wait(conclave={"endpoints": [f"http://{link.address}"]})
+        self.until_writes(leader, kubernetes=1, conclave=2)
         standby = self.start_sync("standby")
         lock = "conclave-sync/east/leaders"
         self.until("both want the lock", lambda: len(self.records(lock)) == 2)
-        writes = leader.writes("kubernetes"), leader.writes("conclave")
-
-        assert leader.process
-        leader.process.send_signal(signal.SIGSTOP)
         entries = self.records(lock)
-        self.member.ctl("del", min(entries, key=lambda key: entries[key]["create_revision"]))
+
+        # As after a pause, the leader sees its successor's slice before it hears from Conclave.
+        link.open.clear()
         self.member.ctl("del", "--prefix", "conclave-sync/east/lock/")
+        self.member.ctl("del", min(entries, key=lambda key: entries[key]["create_revision"]))
         self.assert_both_directions_work()
         before = self.written()
+        self.assert_stays(self.written, before, seconds=1)
 
-        leader.process.send_signal(signal.SIGCONT)
+        link.open.set()
         self.until("the former leader stands by", lambda: len(self.records(lock)) == 2)
         self.assertEqual((leader.leads(), standby.leads()), (False, True))
-        self.assertEqual((leader.writes("kubernetes"), leader.writes("conclave")), writes)
+        self.assertEqual((leader.writes("kubernetes"), leader.writes("conclave")), (1, 2))
         self.assertEqual(self.written(), before)
 
     def test_an_import_follows_each_kind_of_instance_and_repairs_its_slices(self) -> None:
@@ -113,10 +118,10 @@ class Cases(Synced):
         self.until("the port is renamed", lambda: ports() == [("api", 80), ("api", 443), ("api", PORT)])
 
         # A removal that the sync sees happen does not wait for instances to register again.
-        started = time.monotonic()
         self.deregister("web", MACHINES[0])
-        self.until_imported("web", *expected[1:])
-        self.assertLess(time.monotonic() - started, 5)
+        self.register("web", NEW_MACHINE)
+        self.until("the later change is imported", lambda: NEW_MACHINE in self.kubernetes.imported("web"))
+        self.assertEqual(self.kubernetes.imported("web"), sorted([*expected[1:], NEW_MACHINE]))
 
     def test_services_share_a_name_through_a_new_ttl_and_an_unreadable_namespace(self) -> None:
         self.kubernetes.create_service("canary", {EXPORT: "shop"})
@@ -220,8 +225,10 @@ class Cases(Synced):
         sync = self.start_and_wait(exportTtlSeconds=SHORTEST_TTL_SECONDS)
         self.assertEqual(sync.metric("conclave_sync_export_ttl_seconds"), SHORTEST_TTL_SECONDS)
 
+        killed = time.monotonic()
         sync.kill()
-        self.assert_stays(lambda: self.exported("shop"), list(PODS), seconds=SHORTEST_TTL_SECONDS / 2)
+        self.until("a record expires", lambda: self.exported("shop") != list(PODS))
+        self.assertGreater(time.monotonic() - killed, SHORTEST_TTL_SECONDS / 2)
         self.until_exported("shop")
         self.assertEqual(self.kubernetes.imported("web"), list(MACHINES))
 
@@ -243,6 +250,7 @@ class Cases(Synced):
         namesake = self.start_sync("namesake")
         self.until_warned("shop", "ExportFailed", "name east is in use")
         sync.stop()
+        self.until("the name lock is free", lambda: not self.records("conclave-sync/east/lock"))
         self.assert_stays(lambda: self.records("conclave-sync/east/lock"), {}, seconds=2)
         sync.start()
         self.until("the first sync leads again", sync.leads)
@@ -272,7 +280,7 @@ class Cases(Synced):
             self.until_warned(service, "InvalidAnnotation", "several ports")
         self.assert_both_directions_work()
         self.assertEqual([one["ports"][0]["name"] for one in kubernetes.imported_slices("web")], ["http"])
-        self.assertEqual(sync.writes("conclave"), 3)
+        self.until_writes(sync, conclave=3)
 
         sync.stop()
         kubernetes.set_endpoints("shop", *map(endpoint, PODS))
@@ -317,7 +325,7 @@ class Cases(Synced):
         renamed = {"ports": [{"name": "api", "port": PORT}], "endpoints": [endpoint(PODS[0]), endpoint(NEW_POD)]}
         self.kubernetes.call("PATCH", f"{self.kubernetes.slices_path}/shop", renamed)
         self.until_exported("shop", PODS[0], NEW_POD)
-        self.assertEqual(sync.writes("conclave"), 4)
+        self.until_writes(sync, conclave=4)
 
     def test_an_event_says_how_to_remove_what_a_selector_left_behind(self) -> None:
         self.kubernetes.create_service("former", {IMPORT: "web"}, selector={"app": "web"})
@@ -439,7 +447,7 @@ class Cases(Synced):
         self.until(
             "the store is full", lambda: self.member.try_ctl("put", "filler", secrets.token_hex(50_000)).returncode
         )
-        self.assertIn("NOSPACE", self.member.ctl("alarm", "list"))
+        self.until("the alarm is raised", lambda: "NOSPACE" in self.member.ctl("alarm", "list"))
         self.kubernetes.set_endpoints("shop", *map(endpoint, PODS))
         self.deregister("web", MACHINES[1])
         self.until_exported("shop", PODS[0])

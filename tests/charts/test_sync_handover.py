@@ -3,12 +3,10 @@
 import json
 import os
 import shutil
-import socket
 import subprocess
-import threading
 import unittest
-from contextlib import suppress
 
+from link import Link
 from pods import ROOT, Manifest, first, render
 from synced import IMPORT, Sync, Synced
 
@@ -21,39 +19,6 @@ POD = "10.2.0.1"
 def installation(deployment: Manifest) -> str:
     arguments = deployment["spec"]["template"]["spec"]["containers"][0]["args"]
     return str(next(one for one in arguments if one.startswith("--installation=")).removeprefix("--installation="))
-
-
-class Link:
-    """Forwards connections to an API server. While it is not `open`, it forwards nothing and closes nothing."""
-
-    def __init__(self, host: str) -> None:
-        self.host = host
-        self.open = threading.Event()
-        self.open.set()
-        self.listener = socket.create_server((host, 0))
-        threading.Thread(target=self._accept, daemon=True).start()
-
-    def close(self) -> None:
-        self.open.set()
-        self.listener.shutdown(socket.SHUT_RDWR)
-        self.listener.close()
-
-    def _accept(self) -> None:
-        with suppress(OSError):
-            while True:
-                threading.Thread(target=self._join, args=[self.listener.accept()[0]], daemon=True).start()
-
-    def _join(self, near: socket.socket) -> None:
-        with suppress(OSError), near, socket.create_connection((self.host, 6443)) as far:
-            threading.Thread(target=self._forward, args=[far, near], daemon=True).start()
-            self._forward(near, far)
-
-    def _forward(self, source: socket.socket, target: socket.socket) -> None:
-        with suppress(OSError):
-            while data := source.recv(65536):
-                self.open.wait()
-                target.sendall(data)
-            target.shutdown(socket.SHUT_RDWR)
 
 
 class Rendering(unittest.TestCase):
@@ -75,18 +40,19 @@ class Handovers(Synced):
 
     def setUp(self) -> None:
         super().setUp()
-        self.start_member()
+        # A sync that resigns waits only 2 s for its next session, which a busy disk could exceed.
+        self.start_member("--unsafe-no-fsync")
         self.add_user("east", exports=("shop",), imports=("web",))
         self.register("web", FIRST)
         self.kubernetes.create_service("web", {IMPORT: "web"})
 
     def start_behind_link(self, name: str) -> tuple[Sync, Link]:
-        link = Link(self.kubernetes.host)
+        link = Link(self.kubernetes.host, 6443)
         self.addCleanup(link.close)
         sync = Sync(self, name, self.kubernetes, self.values() | {"exportTtlSeconds": 10})
         kubeconfig = self.directory(f"credentials-{name}") / "kubeconfig"
         config = json.loads(kubeconfig.read_text())
-        config["clusters"][0]["cluster"]["server"] = f"https://{link.host}:{link.listener.getsockname()[1]}"
+        config["clusters"][0]["cluster"]["server"] = f"https://{link.address}"
         kubeconfig.write_text(json.dumps(config))
         sync.start()
         self.until(f"{name} is ready", lambda: sync.passes("readinessProbe"))

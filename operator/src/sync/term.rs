@@ -113,6 +113,12 @@ impl Term {
         if outcome.succeeded { Ok(outcome.revision) } else { Err(Error::Fenced) }
     }
 
+    /// Asks Conclave whether this process still leads. The news that its key was deleted may still be on its way.
+    pub(super) async fn confirm_leadership(&self) -> Result<(), Error> {
+        let outcome = self.conclave.transaction().when(self.leader.guard().fence()).commit().await?;
+        if outcome.succeeded { Ok(()) } else { Err(Error::Fenced) }
+    }
+
     /// Sends a request to the API server once `limit` admits it, if this process still leads.
     pub(super) async fn request<T>(
         &self,

@@ -80,6 +80,10 @@ impl<'t> Writer<'t> {
         while let Some(name) = self.doubtful.first().cloned() {
             let slice = self.term.request(&self.term.slice_requests, self.api.get_opt(&name)).await?;
             let slice = slice.map(|slice| Slice::new(&slice, &self.term.settings.installation));
+            // The change may be a successor's, which this term must not undo.
+            if slice.as_ref().map(|slice| &slice.version) != self.versions.get(&name) {
+                Box::pin(self.term.confirm_leadership()).await.map_err(|error| kube::Error::Service(error.into()))?;
+            }
             self.observe(&name, slice.as_ref(), import, plan);
             self.doubtful.remove(&name);
         }
