@@ -5,6 +5,7 @@ replaces its DNS name and 0.0.0.0, and each volume gets a directory. HELM and CO
 """
 
 import base64
+import itertools
 import json
 import os
 import random
@@ -23,6 +24,8 @@ import yaml
 Manifest = dict[str, Any]
 ROOT = Path(__file__).resolve().parents[2]
 TIMEOUT_SECONDS = 120
+# Sites that exist at the same time need different networks. The random start keeps two runs of the tests apart.
+NETWORK_NUMBERS = itertools.count(random.randrange(128 * 256, 250 * 256))
 
 
 def render(values: Manifest, chart: Path = ROOT / "charts/conclave", *flags: str) -> list[Manifest]:
@@ -187,7 +190,8 @@ class Site(unittest.TestCase):
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
         self.root = Path(temporary.name)
-        self.network = f"127.{random.randrange(128, 255)}.{random.randrange(256)}"
+        high, low = divmod(next(NETWORK_NUMBERS), 256)
+        self.network = f"127.{high}.{low}"
         self.addresses: dict[str, str] = {}
 
     def address(self, name: str) -> str:

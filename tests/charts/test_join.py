@@ -52,6 +52,9 @@ class Policy(ControlPlane):
 
     def test_labelled_pods_join(self) -> None:
         """The steps share one API server, because it is slow to start."""
+        # A policy finds a namespace only once the API server's cache has it.
+        labels = {"pod-security.kubernetes.io/enforce": "restricted"}
+        self.call("POST", "/api/v1/namespaces", {"metadata": {"name": "restricted", "labels": labels}})
         self.enter_namespace("first")
         self.enable_in_an_older_release()
         for check in [
@@ -156,8 +159,6 @@ class Policy(ControlPlane):
             self.assertEqual(names(joined["env"]), [*VARIABLES[:-1], login])
 
     def a_restricted_pod_stays_restricted(self) -> None:
-        labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-        self.call("POST", "/api/v1/namespaces", {"metadata": {"name": "restricted", "labels": labels}})
         with self.assertRaisesRegex(HTTPException, "violates PodSecurity"):
             self.admit(pod(), "restricted")
 

@@ -58,7 +58,9 @@ class Applications(Operated):
         self.until(f"the copies are {paths}", lambda: tuple(filter(self.find, [BUNDLE, SECRET])) == paths)
 
     def connection(self, directory: str) -> list[str]:
-        return [f"--endpoints=https://{self.address('member')}:2379", f"--cacert={self.root / directory}/ca.crt"]
+        endpoint = f"--endpoints=https://{self.address('member')}:2379"
+        # A slow machine must not look like a refusal.
+        return [endpoint, f"--cacert={self.root / directory}/ca.crt", "--dial-timeout=30s", "--command-timeout=30s"]
 
     def can_write(self, *command: str, key: str = "web") -> bool:
         with (self.directory("logs") / "client").open("wb") as log:

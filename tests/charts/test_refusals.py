@@ -19,6 +19,7 @@ class Refusals(Operated):
         self.check_that_an_old_version_gets_no_objects()
         self.check_that_logins_need_tls()
         self.check_that_a_new_user_waits_for_a_decision()
+        self.stop_managing_auth()
         self.check_that_an_issued_certificate_stays()
         self.check_authentication_by_hand()
         self.check_that_old_working_settings_stop_all_changes()
@@ -38,6 +39,7 @@ class Refusals(Operated):
 
         with patch.object(self, "charts", current_charts):
             self.run_operator({})
+        self.stop_managing_auth()
         self.declare("billing", "late")
         self.until_withheld("late")
         self.assertEqual(self.find("secrets/orders-user-billing")["data"], certificate)
@@ -55,6 +57,11 @@ class Refusals(Operated):
         tls = {"hosts": [self.address("member")]}
         values = {"replicas": 1, "tls": tls, "update": {"minReadySeconds": 0}, "auth": auth}
         self.release("orders", "conclave-cluster", {**values, "users": dict.fromkeys(users, READ_ONLY)})
+
+    def stop_managing_auth(self) -> None:
+        """The operator may see a release's new user before its changed cluster, so this is a step of its own."""
+        self.declare("billing")
+        self.until_reported(CLUSTER, "True ")
 
     def until_withheld(self, user: str) -> None:
         self.until_reported(f"{RESOURCES}/conclaveusers/{user}", "False Unchecked: no certificate is issued")

@@ -21,6 +21,8 @@ CLAIMS = "persistentvolumeclaims"
 CA = "secrets/orders-authority"
 OPERATIONS = f"{RESOURCES}/conclaveoperations"
 SKIPPED = "False RestoreSkipped"
+# The operator tidies up during the wait, and reports only what then remains of it.
+LONG_WAIT = "--wait-seconds=12"
 
 
 def restore_from(claim: str) -> Manifest:
@@ -140,7 +142,7 @@ class Restores(WithMember):
         self.start(SKIPPED)
         self.assertEqual(self.claim_uid(), kept)
         self.assert_state("monday", "restoreSkipped")
-        self.assertTrue(self.events("RestoreSkipped"))
+        self.until("an Event follows the status", lambda: self.events("RestoreSkipped"))
 
         spec = {"cluster": "orders", "place": {"claim": "wednesday"}, "schedule": "0 3 1 1 *"}
         schedule = self.request("ConclaveBackupSchedule", "orders", spec)
@@ -376,10 +378,8 @@ class InPlace(WithMember):
 
         before = lasting_objects()
         old_id, old_revision = self.find(CLUSTER)["status"]["clusterId"], self.revision()
-        output = self.plugin(
-            "restore", "orders", f"--to-time={self.before_damage}", "--wait-seconds=2", answer="orders\n"
-        )
-        self.assertIn("2 s to pass, so that clients give up their locks", self.output("stderr"))
+        output = self.plugin("restore", "orders", f"--to-time={self.before_damage}", LONG_WAIT, answer="orders\n")
+        self.assertIn("12 s to pass, so that clients give up their locks", self.output("stderr"))
         self.assertIn(f"restored {self.good} at revision 2", output)
         self.assertIn(f"lacks the writes after revision {old_revision}", output)
 
@@ -406,9 +406,9 @@ class InPlace(WithMember):
         revision = self.revision()
         self.member.kill()
         self.until("the leader is gone", lambda: "leader" not in self.find(CLUSTER)["status"])
-        self.plugin(*shlex.split(undo.replace("--wait-seconds=2", "")), "--yes", error="set --wait-seconds")
+        self.plugin(*shlex.split(undo.replace(LONG_WAIT, "")), "--yes", error="set --wait-seconds")
 
-        self.plugin(*shlex.split(undo), "--yes")
+        self.plugin(*shlex.split(undo.replace(LONG_WAIT, "--wait-seconds=2")), "--yes")
         self.assertIn("the cluster has no leader, so no backup is taken", self.output("stderr"))
         self.assertEqual(self.plan(), "bad")
         self.assertGreater(self.revision(), revision)
