@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use conclave_state::{
+    alarm,
     error::Code,
     mvcc::{self, Browse, KeyRange, ReadView},
     session::{self, Contender, HandoverStep},
@@ -47,10 +48,12 @@ pub(crate) async fn hand_over(api: &Api, message: Bytes, metadata: Metadata) -> 
     let deletion = DeleteRangeRequest { key: prefix.clone(), range_end: state::prefix_end(&prefix), prev_kv: true };
     let store = api.permit_read(&metadata, Consistency::Linearizable, &Request::DeleteRange(&deletion)).await?;
     let header = Some(api.header(store.position.revision, api.handle.status().term));
+    let is_full = alarm::all(&store.view).iter().any(|alarm| alarm.kind == alarm::Kind::NO_SPACE);
     let mut queue = api.readers.run(move || read_queue(&store, &prefix)).await??;
 
     add_clients(api, &request, &mut queue).await;
-    let step = carry_out(api, HandoverStep::choose(&request, &queue)).await;
+    let step = HandoverStep::choose(&request, &queue);
+    let step = carry_out(api, if is_full { refuse_to_skip(step, &queue) } else { step }).await;
     Ok(codec::encode(&HandOverResponse {
         header,
         outcome: step.outcome.into(),
@@ -108,6 +111,18 @@ async fn add_clients(api: &Api, request: &HandOverRequest, queue: &mut [Contende
             return;
         }
         sleep(HEARTBEAT_POLL_INTERVAL).await;
+    }
+}
+
+/// A skipped waiter must write a new key, which a full store refuses. That standby would be missing until the alarm ends.
+fn refuse_to_skip<'a>(step: HandoverStep<'a>, queue: &'a [Contender]) -> HandoverStep<'a> {
+    match (step.outcome, queue.get(1)) {
+        (Outcome::Ready | Outcome::AskedWaiters, Some(first_waiter)) if step.successor != Some(first_waiter) => {
+            let reason = "it could not join the queue again during the NOSPACE alarm; hand over to the first waiter, \
+                          or first free space and run `conclavectl alarm disarm`";
+            HandoverStep { outcome: Outcome::CannotAsk, others: vec![first_waiter], reason, ..step }
+        }
+        _ => step,
     }
 }
 

@@ -9,7 +9,10 @@ use conclave_tests::{
     drop_in::Started,
     process::{Kind, Options, Process, Server, free_ports},
 };
-use conclave_wire::v3lockpb::LockRequest;
+use conclave_wire::{
+    etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction, maintenance_client::MaintenanceClient},
+    v3lockpb::LockRequest,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -53,6 +56,30 @@ async fn a_refusal_says_why_and_changes_nothing() -> Result<()> {
     machine.expect("handover l", 1, &format!("the client with the token {} cannot be asked", tokens[3])).await?;
     assert_eq!(machine.wait_for_step("a start").await?, "a start");
     Ok(())
+}
+
+#[tokio::test]
+async fn a_nospace_alarm_allows_only_a_handover_that_skips_no_waiter() -> Result<()> {
+    let flags = vec!["--auto-disarm-nospace=false".to_owned()];
+    let server = Server::start(Kind::Conclave, &Options { flags, ..Options::default() })?;
+    let machine = Machine::connect(vec![server.url()]).await?;
+    let a = machine.candidate("a", "").await?;
+    let b = machine.candidate("b", "").await?;
+    let c = machine.candidate("c", "").await?;
+    let d = machine.candidate("d", "").await?;
+    let member_id = machine.client.admin().status().await?.header.unwrap_or_default().member_id;
+    let raise = AlarmRequest { action: AlarmAction::Activate.into(), member_id, alarm: AlarmType::Nospace.into() };
+    MaintenanceClient::connect(server.url()).await?.alarm(raise).await?;
+
+    let to_d = format!("handover l --to-token={}", d.token);
+    machine.expect(&to_d, 1, "during the NOSPACE alarm; hand over to the first waiter").await?;
+    assert_eq!(machine.tokens().await?, [a.token, b.token, c.token, d.token]);
+
+    machine.expect(&format!("handover l --to-token={}", b.token), 0, "now holds").await?;
+    assert_eq!(machine.wait_for_step("b start").await?, "a start, a term, a end, b start");
+
+    machine.expect("alarm disarm", 0, "NOSPACE").await?;
+    machine.expect(&to_d, 0, "now holds").await
 }
 
 #[tokio::test]
