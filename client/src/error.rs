@@ -20,7 +20,8 @@ pub enum Error {
     /// A write that times out may still be applied.
     #[error("the request timed out")]
     Deadline,
-    /// The connection was lost after a write was sent to a server that does not deduplicate requests.
+    /// The connection was lost after a write was sent. Either the server does not deduplicate requests, or it refused
+    /// the retry of a recipe's write.
     #[error("the write may or may not have been applied: {0}")]
     Unknown(String),
     #[error("authentication failed: {0}")]

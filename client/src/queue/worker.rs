@@ -146,8 +146,8 @@ impl Worker {
                 Ok(claims)
             }
             Ok(None) => Ok(Vec::new()),
-            // A store that has no space for the key must not stop a worker that only waits.
-            Err(Error::Refused { .. }) => {
+            // A store that has no space for the key must not stop a worker that only waits, even if it refuses a retry.
+            Err(Error::Refused { .. } | Error::Unknown(_)) => {
                 let view = self.sweeper.sweep(&mut self.queue, 1, None).await?;
                 if view.ready.is_empty() && !view.has_moved_jobs {
                     self.sleep(&view).await?;

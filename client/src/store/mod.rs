@@ -27,9 +27,9 @@ pub(crate) use idempotency::IdempotencyKeys;
 pub(crate) use nesting::Layout;
 pub(crate) use prefix::{Attempts, KeyPrefix, check_name, decode, decode_settings, encode, millis, require};
 pub(crate) use reserve::is_prefix_full;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 
-use crate::{Backoff, Bytes, Client, Error, KeyValue, Keys, Session, State, clock, txn};
+use crate::{Backoff, Bytes, Client, Error, KeyValue, Keys, Session, State, call::Repeat, clock, txn};
 
 /// Maximum jobs, records or shards per request: half the servers' default operation limit.
 pub const MAX_BATCH: usize = 64;
@@ -43,7 +43,8 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub trait Store: Send + Sync + 'static {
     /// Linearizable reads, all of one revision.
     fn read(&self, reads: Vec<RequestOp>) -> BoxFuture<'_, Result<TxnResponse, Error>>;
-    /// Applies a write at most once. After an error, it may have been or may still be applied.
+    /// Applies a write at most once. After any error but [`Error::Refused`], it may have been or may still be
+    /// applied.
     fn write(&self, request: TxnRequest) -> BoxFuture<'_, Result<TxnResponse, Error>>;
     /// Sends a write in the background, without reporting its outcome. It is for releasing keys that are attached to a
     /// lease: if the write fails, they still end with the lease.
@@ -83,7 +84,16 @@ impl Store for Client {
     }
 
     fn write(&self, request: TxnRequest) -> BoxFuture<'_, Result<TxnResponse, Error>> {
-        Box::pin(self.txn(request))
+        Box::pin(async move {
+            const PATH: &str = "/etcdserverpb.KV/Txn";
+            let until = Instant::now() + self.options().deadline;
+            let mut retried = false;
+            match self.call_noting_retry(PATH, Repeat::IfDeduplicated, request, until, None, &mut retried).await {
+                // The refusal answers only the last attempt. An earlier one may still be on its way.
+                Err(Error::Refused { text, .. }) if retried => Err(Error::Unknown(text)),
+                outcome => outcome,
+            }
+        })
     }
 
     fn give_back(&self, request: TxnRequest) {
