@@ -14,7 +14,8 @@ use std::{
 
 use bytes::Bytes;
 use chrono::{DateTime, SecondsFormat, Utc};
-use conclave_registry::consul_records::Table;
+use conclave_registry::{Exposure, consul_records::Table};
+use conclave_state::state::prefix_end;
 use conclave_wire::{
     conclave::admin::v1::{
         ConsulLock, KeyEntry, ListLocksRequest, LockClient, LockEntry, QueueEntry, inspect_client::InspectClient,
@@ -34,6 +35,9 @@ use crate::{
     server_error::{Kind, ServerError},
 };
 
+/// Each key under this prefix holds an [`Exposure`].
+const EXPOSURES: &[u8] = b"conclave/services/";
+
 pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
     let invocation = Invocation::new(globals)?;
     let is_json = match invocation.printer.format {
@@ -43,7 +47,12 @@ pub(super) async fn run(globals: &Globals, args: Locks) -> Result<(), Failure> {
     };
     let name = args.name.map(bytes);
     let mut client = invocation.client();
-    let Listing { locks, consul_locks, cut_leases } = list(&mut client, name.as_deref()).await?;
+    let Listing { mut locks, consul_locks, cut_leases } = list(&mut client, name.as_deref()).await?;
+    // A named lock keeps these keys, because its clients would wait behind them.
+    if name.is_none() && !locks.is_empty() {
+        let frameworks = framework_prefixes(&mut client).await?;
+        locks.retain(|lock| !frameworks.contains(&lock.prefix));
+    }
     let consul_locks = with_holding(&mut client, consul_locks).await?;
     let znodes = zookeeper::list(&mut client, name.as_deref()).await?;
 
@@ -122,6 +131,20 @@ async fn list(client: &mut Client, name: Option<&[u8]>) -> Result<Listing, Failu
         }
     }
     Ok(Listing { locks: locks.into_values().collect(), ..listing })
+}
+
+/// Returns the prefixes that are exposed with a format, if the user may read that. The keys of go-zero's instances
+/// name their leases, and so look like those of a lock.
+async fn framework_prefixes(client: &mut Client) -> Result<BTreeSet<Bytes>, Failure> {
+    let key = Bytes::from_static(EXPOSURES);
+    let request = RangeRequest { range_end: prefix_end(&key), key, ..Default::default() };
+    let kvs = match rpc!(*client, Repeat::Yes, KvClient.range, request) {
+        Ok(found) => found.kvs,
+        Err(fault) if fault.is(Kind::PermissionDenied) => Vec::new(),
+        Err(fault) => return Err(fault.into()),
+    };
+    let exposures = kvs.iter().filter_map(|kv| serde_json::from_slice::<Exposure>(&kv.value).ok());
+    Ok(exposures.filter(|exposure| exposure.format.is_some()).map(|exposure| exposure.prefix.into()).collect())
 }
 
 /// A Consul lock, and whether its session holds rather than waits. That is `None` if the user may not read it.

@@ -101,6 +101,8 @@ pub(super) async fn run(
     client.registry().absent_instances(service).await?;
     if format.is_some() {
         require_formats_level(invocation).await?;
+    } else {
+        refuse_to_lose_format(client, service, key.clone()).await?;
     }
     let revision = client.put(key, exposure.encode()).await?;
 
@@ -112,6 +114,16 @@ pub(super) async fn run(
         znodes::note_if_present(&invocation.client(), "The catalog cannot serve ZooKeeper's znodes.").await;
     }
     Ok(())
+}
+
+/// Without its format, the catalog would drop all instances of a framework at once.
+async fn refuse_to_lose_format(client: &Client, service: &str, key: Bytes) -> Result<(), Failure> {
+    let current = client.get(key).await?.and_then(|kv| serde_json::from_slice::<Exposure>(&kv.value).ok());
+    let Some(Exposure { prefix, format: Some(format) }) = current else { return Ok(()) };
+
+    let format = format.as_str();
+    let hint = format!("To keep it, add --format={format}. To drop it, first run `service expose {service} --remove`.");
+    Err(Failure::new(code::ERROR, format!("the prefix {prefix} of {service} has the format {format}")).hint(hint))
 }
 
 /// Members refuse a format below its level, but one of the previous release would store it as any other value.

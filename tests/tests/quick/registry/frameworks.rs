@@ -188,6 +188,46 @@ async fn expose_says_why_it_skips_keys() -> Result<()> {
 }
 
 #[tokio::test]
+async fn expose_drops_a_format_only_after_a_removal() -> Result<()> {
+    let (cluster, client) = start(1, &[]).await?;
+    register_both(&client).await?;
+    ctl(&cluster, EXPOSE_GO_ZERO)?;
+
+    for line in ["service expose order.rpc", "service expose order.rpc --prefix=other/"] {
+        let error = refusal(&cluster, line)?;
+        assert!(error.contains("add --format=address") && error.contains("order.rpc --remove"), "{error}");
+    }
+    assert_eq!(client.registry().instances("order.rpc").await?.len(), 1);
+
+    for flags in ["--format=kitex", "--remove", "--prefix=first/", "--prefix=second/"] {
+        ctl(&cluster, &format!("service expose order.rpc {flags}"))?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_list_of_locks_omits_the_instances_of_an_exposed_framework() -> Result<()> {
+    let (cluster, client) = start(1, &["--bcrypt-cost=4"]).await?;
+    let lease = client.grant_lease(Duration::from_secs(3_600)).await?;
+    for name in ["order.rpc", "order.rpc/nested", "jobs"] {
+        client.transaction().then(Put::new(format!("{name}/{lease}"), "192.0.2.1:8080").lease(lease)).commit().await?;
+    }
+    ctl(&cluster, EXPOSE_GO_ZERO)?;
+    ctl(&cluster, "service expose jobs")?;
+
+    let (listed, _) = ctl(&cluster, "locks -w json")?;
+    let has = |name: &str| listed.contains(&format!(r#""name":"{name}""#));
+    assert!(!has("order.rpc") && has("order.rpc/nested") && has("jobs"), "{listed}");
+    assert!(ctl(&cluster, "locks order.rpc")?.0.contains("192.0.2.1:8080"));
+
+    // This user may not read the exposures.
+    enable_auth(&cluster, &client, &["jobs/"]).await?;
+    let (listed, _) = eventually("a login", async || ctl(&cluster, "--user=app:secret locks")).await?;
+    assert!(listed.contains("jobs"), "{listed}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_service_is_listed_with_its_exposed_prefix_for_its_own_user() -> Result<()> {
     let (cluster, client) = start(1, &["--bcrypt-cost=4"]).await?;
     register_both(&client).await?;
