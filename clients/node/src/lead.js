@@ -28,9 +28,11 @@ export const lead = async (client, name, value, work, stop = new AbortController
       continue;
     }
 
-    const { term, release } = held;
+    const { term, checkDeadline, release } = held;
     const releaseMarker = await acquireMarker(client, name, term.signal);
     try {
+      // After a pause of the process, a response can be handled before the overdue timer.
+      checkDeadline();
       term.signal.throwIfAborted();
       await work(term);
       if (!term.signal.aborted) return;

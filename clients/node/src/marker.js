@@ -43,12 +43,12 @@ export async function acquireMarker(client, name, signal) {
   }
 
   // After the deadline, a lease with this ID may be the successor's.
-  const stopRefreshing = repeat(refresh, () => {
+  const refreshes = repeat(refresh, () => {
     isOwned = false;
   });
   return async () => {
     isReleased = true;
-    stopRefreshing();
+    refreshes.stop();
     if (isOwned) await client.call(REVOKE, { ID }).catch(ignore);
   };
 }

@@ -18,7 +18,7 @@ import { renew, repeat, TTL_SECONDS } from "./renewal.js";
  * @param {string} name
  * @param {string} value
  * @param {AbortSignal} stop Aborts the term's signal, but the lock is kept until it is released.
- * @returns {Promise<{ term: Term, release: () => Promise<void> }>}
+ * @returns {Promise<{ term: Term, checkDeadline: () => void, release: () => Promise<void> }>}
  */
 export async function acquire(client, name, value, stop) {
   const asked = performance.now();
@@ -34,7 +34,8 @@ export async function acquire(client, name, value, stop) {
   stop.addEventListener("abort", onStop);
   if (stop.aborted) onStop();
 
-  const cleanups = [() => stop.removeEventListener("abort", onStop), repeat(renewLease, onDeadline, asked)];
+  const renewals = repeat(renewLease, onDeadline, asked);
+  const cleanups = [() => stop.removeEventListener("abort", onStop), renewals.stop];
   async function release() {
     for (const cleanup of cleanups) cleanup();
     await client.call(REVOKE, { ID: lease }).catch(ignore);
@@ -63,7 +64,7 @@ export async function acquire(client, name, value, stop) {
 
     cleanups.push(followQueue(client, name, readQueue, onDeadline));
     if (!first.signal.aborted) await once(first.signal, "abort", { signal });
-    return { term: { key, lease, token, signal }, release };
+    return { term: { key, lease, token, signal }, checkDeadline: renewals.checkDeadline, release };
   } catch (error) {
     const reason = signal.reason ?? error;
     await release();
@@ -96,10 +97,10 @@ function followQueue(client, name, read, onDeadline) {
 
   ensureWatch();
   // After a read, the client has a member that responds and a valid token.
-  const endReads = repeat(() => read().then(ensureWatch), onDeadline);
+  const reads = repeat(() => read().then(ensureWatch), onDeadline);
   return () => {
     state = "ended";
-    endReads();
+    reads.stop();
     endWatch();
   };
 }

@@ -16,15 +16,22 @@ const RETRY_MS = 500;
  * @param {() => Promise<unknown>} step
  * @param {() => void} onDeadline
  * @param {number} confirmed When the last successful request was sent.
- * @returns {() => void} A function that ends the repetition.
+ * @returns {{ stop: () => void, checkDeadline: () => void }} `checkDeadline` does not wait for the next timer.
  */
 export function repeat(step, onDeadline, confirmed = performance.now()) {
+  const stop = () => clearInterval(timer);
+  function checkDeadline() {
+    const hasPassed = performance.now() - confirmed > DEADLINE_MS;
+    if (hasPassed) {
+      stop();
+      onDeadline();
+    }
+    return hasPassed;
+  }
+
   const timer = setInterval(() => {
     const now = performance.now();
-    if (now - confirmed > DEADLINE_MS) {
-      clearInterval(timer);
-      onDeadline();
-    } else if (now - confirmed > INTERVAL_MS) {
+    if (!checkDeadline() && now - confirmed > INTERVAL_MS) {
       // The time counts from the request, because the response may have been delayed.
       const confirm = () => {
         confirmed = Math.max(confirmed, now);
@@ -32,7 +39,7 @@ export function repeat(step, onDeadline, confirmed = performance.now()) {
       step().then(confirm, ignore);
     }
   }, RETRY_MS);
-  return () => clearInterval(timer);
+  return { stop, checkDeadline };
 }
 
 /**

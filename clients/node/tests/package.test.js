@@ -111,6 +111,31 @@ test("a revoked lease stops the work, and the next term has a greater token", as
   assert.match(await message, /^lost jobs\/revoked: /);
 });
 
+test("after a pause of the process, the work starts only if the deadline has not passed", async (t) => {
+  const now = performance.now.bind(performance);
+  let pausedMs = 0;
+  t.mock.method(performance, "now", () => now() + pausedMs);
+  const message = nextMessage(t);
+
+  for (const { pauseMs, expectedTerms } of [
+    { pauseMs: 1_000, expectedTerms: 1 },
+    { pauseMs: 8_000, expectedTerms: 2 },
+  ]) {
+    const client = clientWith(t);
+    const call = client.call.bind(client);
+    let terms = 0;
+    t.mock.method(client, "call", async (method, request) => {
+      const response = await call(method, request);
+      // The grant of the run marker is the last request before the work.
+      const isMarkerGrant = request.ID && request.TTL;
+      if (isMarkerGrant && ++terms === 1) pausedMs += pauseMs;
+      return response;
+    });
+    await lead(client, "jobs/paused", "", async () => assert.equal(terms, expectedTerms));
+  }
+  assert.equal(await message, "lost jobs/paused: no member has confirmed the lock in time");
+});
+
 test("closing the client stops the work", async (t) => {
   const client = clientWith(t);
   await lead(client, "jobs/closed", "", async ({ signal }) => {
