@@ -8,7 +8,6 @@
 mod duplicates;
 mod locks;
 mod proxy;
-mod refusals;
 mod values;
 mod work;
 
