@@ -91,8 +91,8 @@ def prepare_call(client: conclave.Client, name: str, size: int) -> Callable[[], 
             watch = conclave.watch(client, own)
             next(watch)
             return lambda: put_and_see(watch, next(values))
-        case "lock" | "elect":
-            lock = conclave.Lock(conclave.Session(client), own, value=own.encode() if name == "elect" else b"")
+        case "lock" | "early-lock":
+            lock = conclave.Lock(conclave.Session(client, early_release=name == "early-lock"), own)
             return lambda: lock.acquire().release()
         case "guarded-put":
             guard = conclave.Lock(conclave.Session(client), own).acquire()
@@ -100,7 +100,6 @@ def prepare_call(client: conclave.Client, name: str, size: int) -> Callable[[], 
     calls: dict[str, Callable[[], object]] = {
         "get": lambda: conclave.get(client, f"bench/{random.randrange(size):08}") is not None,
         "put": lambda: conclave.put(client, own, next(values)),
-        "list": lambda: len(conclave.get_prefix(client, "bench/")) == size,
         "follow": follow,
         "session": lambda: conclave.Session(client).close(),
         "register": register,

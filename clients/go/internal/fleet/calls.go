@@ -54,7 +54,8 @@ func filledKey(number int) string { return fmt.Sprintf("%s%08d", filledPrefix, n
 func valueOf(turn int) string     { return fmt.Sprintf("%0200d", turn) }
 
 func callOfPackage(ctx context.Context, client *clientv3.Client) call {
-	begin := func() *conclave.Session { return must(conclave.NewSession(ctx, client, conclave.Options{})) }
+	options := conclave.Options{EarlyRelease: *callName == "early-lock"}
+	begin := func() *conclave.Session { return must(conclave.NewSession(ctx, client, options)) }
 	session := begin()
 	switch *callName {
 	case "watch":
@@ -78,7 +79,7 @@ func callOfPackage(ctx context.Context, client *clientv3.Client) call {
 		}
 	case "session":
 		return func(int) { check(begin().Close()) }
-	case "lock":
+	case "lock", "early-lock":
 		return func(int) { check(must(session.Lock(ctx, ownName)).Unlock(ctx)) }
 	case "elect":
 		return func(int) { check(must(session.Campaign(ctx, ownName, ownName)).Unlock(ctx)) }
