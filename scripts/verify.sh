@@ -262,8 +262,6 @@ prove_benchmarks() {
   local arguments failed=0 missed_limits=3
   scripts/setup.sh perf
   use_programs_of benchmarks
-  CONCLAVE_RELEASED_DIR=${CONCLAVE_RELEASED_DIR:-$(scripts/released.sh latest)}
-  export CONCLAVE_RELEASED_DIR
 
   while read -ra arguments; do
     echo "bench ${arguments[*]}"

@@ -28,6 +28,7 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
     match call {
         "fill" => return on_request(async |_| fill(options).await).await,
         "register-all" => return on_request(async |turn| register_all(options, turn).await).await,
+        "deregister-all" => return on_request(async |_| deregister_all(options).await).await,
         "dns" => return resolve(options).await,
         "wake" => return wake(options, "/v1/kv/watched?raw", async |http, _| put(http, "/v1/kv/watched").await).await,
         "wake-service" => return wake(options, HEALTH, async |http, turn| register(http, 0, -turn).await).await,
@@ -84,10 +85,13 @@ async fn fill(options: &Options) -> Result<()> {
     .await
 }
 
+/// Consul's own node is 127.0.0.1, and its agent removes other entries from that node.
+fn address(number: usize) -> String {
+    Ipv4Addr::from_bits(0x7f00_0002 + number as u32).to_string()
+}
+
 /// Writes the catalog entry that an agent would send for an instance with one check.
 async fn register(http: &mut Connection, number: usize, version: i64) -> Result<()> {
-    // Consul's own node is 127.0.0.1, and its agent removes other entries from that node.
-    let address = |number: usize| Ipv4Addr::from_bits(0x7f00_0002 + number as u32).to_string();
     let node = address(number / INSTANCES_PER_NODE);
     let id = format!("i{number}");
     let service = json!({
@@ -108,6 +112,14 @@ async fn register_all(options: &Options, version: i64) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+async fn deregister_all(options: &Options) -> Result<()> {
+    let mut http = Connection::open(options.address(0)?).await?;
+    for node in 0..options.size.div_ceil(INSTANCES_PER_NODE) {
+        expect(&http.call("PUT", "/v1/catalog/deregister", json!({ "Node": address(node) })).await?, "true", 1)?;
+    }
+    Ok(())
 }
 
 /// Encodes a DNS query for the records of a service.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use conclave_client::{
-    Cache, CacheOptions, Client, Discovery, Field, Keys, Put, Record, Registration, Session, SessionOptions,
+    Cache, CacheOptions, Client, Discovery, Keys, Put, Record, Registration, Session, SessionOptions,
 };
 
 use crate::{Options, PREFIX, SERVICE, in_parallel, key, on_request, recipes, value};
@@ -33,38 +33,25 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
         }
         call => match call.strip_prefix("recipe-") {
             Some(recipe) => recipes::run(options, session, client, recipe, name).await,
-            None => on_request(async |turn| call_once(options, client, session, name, turn).await).await,
+            None => on_request(async |_| call_once(options, client, session, name).await).await,
         },
     }
 }
 
-async fn call_once(options: &Options, client: &Client, session: &Session, name: &str, turn: i64) -> Result<()> {
+async fn call_once(options: &Options, client: &Client, session: &Session, name: &str) -> Result<()> {
     let has_all = |found: usize| (found == options.size).then_some(()).with_context(|| format!("found {found}"));
-    let own_key = || name.to_owned();
     match options.call.as_str() {
         "fill" => fill(client, options.size, 0).await?,
-        "fill-service" => fill_service(client, options.size).await?,
+        "fill-service" => fill_leased(client, options.size, service_record).await?,
+        "fill-addresses" => fill_leased(client, options.size, bare_address).await?,
+        "fill-locks" => fill_leased(client, options.size, lock_key).await?,
         "get" => drop(client.get(options.random_key()).await?.context("a key is missing")?),
-        "put" => client.put(own_key(), value()).await.map(drop)?,
-        "txn" => {
-            let txn = client.transaction().when(Field::version(own_key()).equals(turn - 1));
-            ensure!(txn.then(Put::new(own_key(), value())).commit().await?.succeeded, "the comparison failed");
-        }
+        "put" => client.put(name.to_owned(), value()).await.map(drop)?,
         "list" => has_all(client.list(&Keys::prefix(PREFIX)).await?.kvs.len())?,
         "follow" => {
             let cache = Cache::fill(client, Keys::prefix(PREFIX), CacheOptions::default()).await?;
             has_all(cache.list().kvs.len())?;
         }
-        "catch-up" => {
-            let first = client.get(key(0)).await?.context("a key is missing")?;
-            let mut watcher = client.watch(Keys::prefix(PREFIX), first.mod_revision);
-            let mut events = 0;
-            while events < options.size {
-                events += watcher.next().await?.events.len();
-            }
-            has_all(events)?;
-        }
-        "lease" => client.revoke_lease(client.grant_lease(LONG_LEASE).await?).await?,
         "leased-keys" => {
             let lease = client.grant_lease(LONG_LEASE).await?;
             fill(client, options.size, lease).await?;
@@ -73,9 +60,7 @@ async fn call_once(options: &Options, client: &Client, session: &Session, name: 
         }
         "session" => Session::begin(client, SessionOptions::default()).await?.close().await,
         "lock" => session.mutex(name).lock().await?.release().await?,
-        "read-lock" => session.rw_lock(name).read().await?.release().await?,
         "semaphore" => session.semaphore(name, 3).acquire().await?.release().await?,
-        "elect" => session.election(name).campaign(own_key()).await?.resign().await?,
         "register" => {
             Registration::begin(client, SERVICE, Record::new("new.test:80")).await?.drain(Duration::ZERO).leave().await;
         }
@@ -101,14 +86,29 @@ async fn fill(client: &Client, count: usize, lease: i64) -> Result<()> {
     .await
 }
 
-/// Registers instances that each have a lease.
-async fn fill_service(client: &Client, count: usize) -> Result<()> {
+/// Writes keys that each have a lease. `put` gets a key's number and its lease.
+async fn fill_leased(client: &Client, count: usize, put: fn(usize, i64) -> Put) -> Result<()> {
     in_parallel(count, async |numbers| {
-        for address in numbers.map(|number| format!("app-{number}.test:80")) {
-            let put = Put::new(format!("{SERVICE}/{address}"), Record::new(address).encode());
-            client.transaction().then(put.lease(client.grant_lease(LONG_LEASE).await?)).commit().await?;
+        for number in numbers {
+            let lease = client.grant_lease(LONG_LEASE).await?;
+            client.transaction().then(put(number, lease).lease(lease)).commit().await?;
         }
         Ok(())
     })
     .await
+}
+
+fn service_record(number: usize, _lease: i64) -> Put {
+    let address = format!("app-{number}.test:80");
+    Put::new(format!("{SERVICE}/{address}"), Record::new(address).encode())
+}
+
+/// Returns an instance as go-zero registers it.
+fn bare_address(number: usize, lease: i64) -> Put {
+    Put::new(format!("{SERVICE}/{lease}"), format!("app-{number}.test:80"))
+}
+
+/// Returns the key by which etcd's client holds a lock.
+fn lock_key(number: usize, lease: i64) -> Put {
+    Put::new(format!("held-{number}/{lease:x}"), String::new())
 }

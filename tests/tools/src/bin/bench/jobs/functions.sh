@@ -5,6 +5,7 @@
 #   SERVER, CTL, UTL     conclave and twice conclavectl, or etcd, etcdctl and etcdutl
 #   ENDPOINT, PIDS       the system's URL for clients, and its processes
 #   PEER                 the address of the real Consul or ZooKeeper
+#   KAZOO                a Python that has this client of ZooKeeper
 #   SPARE, SPARE_PEER    free addresses for another server
 
 # Fails unless each repetition has printed $1 lines that match $2.
@@ -20,6 +21,9 @@ once() {
   [[ -e ${marker//\//-} ]] || { "$@" && touch "${marker//\//-}"; }
 }
 
+# Waits until a command succeeds.
+await() { until "$@"; do sleep 0.05; done; }
+
 # Prints the first $1 lines that match $2 from a command that would not end, and stops it.
 first() {
   exec 3< <(exec "${@:3}")
@@ -33,11 +37,13 @@ call() { "$LOADS" --job="$1" --call="$2" --size="$SIZE" --endpoints="$ENDPOINT" 
 field() { "$CTL" get "${@:2}" -w fields | sed -n "s/^\"$1\" : //p"; }
 revision() { field Revision none; }
 count() { field Count --prefix --count-only "$1"; }
+compact() { "$CTL" compaction --physical "$(revision)"; }
+expose() { "$CTL" service expose web --format=address; }
+new_name() { echo "name-$$" >name; }
 lines() { head -c $((SIZE * 75)) /dev/urandom | base64 -w 100; }
 
-# Writes all keys twice, and keeps the revision of the first version in the file `old`.
-fill_twice() {
-  call calls fill
+# Writes all keys again, and keeps the revision of their previous version in the file `old`.
+overwrite() {
   revision >old
   call calls fill
 }
@@ -66,22 +72,48 @@ until_first_read() {
   wait $! || true
 }
 
-# Runs a mirror of bench/ to $1 until that has the last key.
+# Runs a mirror of bench/ to made/ until that has the last key.
 until_mirrored() {
   local began mirror
   began=$(revision)
-  "$CTL" "$2" "$ENDPOINT" --prefix=bench/ --dest-prefix="$1" &
+  "$CTL" make-mirror "$ENDPOINT" --prefix=bench/ --dest-prefix=made/ &
   mirror=$!
-  first 1 '^PUT' "$CTL" watch --rev="$began" "$1$(printf %08d $((SIZE - 1)))"
+  first 1 '^PUT' "$CTL" watch --rev="$began" "made/$(printf %08d $((SIZE - 1)))"
   kill "$mirror"
   wait "$mirror" || true
 }
 
-loadgen() {
-  "$LOADGEN" -endpoint="$ENDPOINT" -stat="/proc/$PIDS/stat" -keys="$SIZE" -value=200 -warmup=200ms -duration=1500ms "$@"
+take_turns() { for _ in $(seq "$1"); do "$CTL" lock past -- true; done; }
+
+# A candidate exits with 75 when it has handed over, and then queues again. Its program ends with this script.
+stand_by() { while "$CTL" lock leader -- tail --pid=$$ -f /dev/null || (($? == 75)); do :; done; }
+has_standbys() { (($("$CTL" locks leader | grep -c ^waits) == 2)); }
+
+# Creates the file `holding` once it holds all locks.
+hold_znode_locks() {
+  "$KAZOO" - <<PYTHON
+import pathlib, signal
+from kazoo.client import KazooClient
+
+client = KazooClient("$ZOOKEEPER")
+client.start()
+client.ensure_path("/leaders")
+creations = []
+for number in range($SIZE):
+    creations.append(client.create_async(f"/leaders/{number}"))
+    creations.append(client.create_async(f"/leaders/{number}/holder__lock__", ephemeral=True, sequence=True))
+for creation in creations:
+    creation.get()
+pathlib.Path("holding").touch()
+signal.pause()
+PYTHON
 }
 
-zookeeper() { "$ZOOKEEPER_LOAD" load "$ZOOKEEPER" -pids="$PIDS" -duration=700ms -sessions=64 -workers=64 "$@"; }
+loadgen() {
+  "$LOADGEN" -endpoint="$ENDPOINT" -stat="/proc/$PIDS/stat" -keys="$SIZE" -value=200 -warmup=200ms -duration=700ms "$@"
+}
+
+zookeeper() { "$ZOOKEEPER_LOAD" load "$ZOOKEEPER" -pids="$PIDS" -duration=500ms -sessions=64 -workers=64 "$@"; }
 
 # Gives Java's compiler time for every workload.
 warm_up() {

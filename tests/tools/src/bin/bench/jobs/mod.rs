@@ -1,9 +1,10 @@
 //! Times everyday jobs through each interface, at a size and at ten times it, beside a peer.
 //!
-//! `jobs.toml` lists the jobs, `sides` runs them on each system, and `ranking` renders the results.
+//! `jobs.toml` lists the jobs. `sides` starts the systems, `sampler` measures them, and `ranking` renders the results.
 
 mod postgres;
 mod ranking;
+mod sampler;
 mod sides;
 
 use std::{fs, time::Instant};
@@ -18,18 +19,22 @@ use super::{
 };
 pub(super) use ranking::Ranking;
 use ranking::{Cost, Goal, Row};
-use sides::{Peer, Servers, Side};
+use sampler::{ClusterJob, Sampler};
+use sides::{Peer, Servers};
 
 const DIRECTORY: &str = "tests/tools/src/bin/bench/jobs";
 /// The full size is this many times the small one.
 const GROWTH: u32 = 10;
+const SAMPLES: u32 = 3;
+/// A second sample shows whether a job can be repeated.
+const QUICK_SAMPLES: u32 = 2;
 
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct Plan {
     /// Only the rows whose "INTERFACE: JOB" contains this, such as "Go:" or "snapshot". May be repeated.
     #[arg(long)]
     pub only: Vec<String>,
-    /// Divide all sizes by this, and take one sample of each job, for a quick run.
+    /// Divide all sizes by this, and take only two samples of each job, for a quick run.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub shrink: u32,
 }
@@ -64,7 +69,7 @@ struct Job {
     #[serde(default)]
     is_bulk: bool,
     goal: Option<Goal>,
-    /// The number of samples, whose median counts, at each size that the goal concerns. One by default.
+    /// The number of samples at each size, if three are too few. Their median counts.
     samples: Option<u32>,
     #[serde(default)]
     compare: Comparison,
@@ -81,9 +86,6 @@ struct Job {
 enum Comparison {
     #[default]
     InTurn,
-    /// Both systems are loaded at the same time, so that a change in the machine's speed hits both. Each further
-    /// sample has new servers, because all samples of one pair of processes can favour the same side.
-    AtOnce,
     /// The other side's steps run on Conclave too.
     Baseline,
     None,
@@ -91,13 +93,16 @@ enum Comparison {
 
 #[derive(Deserialize)]
 struct Steps {
+    /// A script that runs in the background from before the first sample until after the last.
+    during: Option<String>,
     /// A script that runs before each sample.
     before: Option<String>,
     #[serde(flatten)]
     method: Method,
     /// The interface whose load program makes the call, if it is not the row's.
     program: Option<String>,
-    /// Whether the job uses up its data. Any other is repeated until its time can be measured.
+    /// Whether the job uses up its data, which `before` or the start of its program must then replace. Any other job is
+    /// repeated until its time can be measured.
     #[serde(default)]
     is_once: bool,
     /// A script that fails unless the job has had its effect.
@@ -114,7 +119,7 @@ enum Method {
     /// A script that prints its rate and the servers' CPU time, as the load generators do.
     Load(String),
     /// A job that starts three members of its own.
-    Cluster(sides::ClusterJob),
+    Cluster(ClusterJob),
 }
 
 /// Measures the chosen rows. A row that fails says so, and the others still run.
@@ -171,16 +176,18 @@ impl Group {
             if !matches!(self.peer, Some(Peer::ZooKeeper)) {
                 running = None;
             }
-            let start_new = || self.start(size);
-            let servers = running.get_or_insert_with(start_new);
 
             for (job, row) in rows.iter_mut().filter(|(_, row)| row.failure.is_none()) {
+                let servers = running.get_or_insert_with(|| self.start(size));
                 let size = job.size.as_ref().map_or(size, |own| own.both(plan)[index]);
-                let is_thorough = plan.shrink == 1 && (index == 1 || matches!(job.goal, Some(Goal::Growth(_))));
-                let servers = servers.as_ref().map_err(|error| anyhow::anyhow!("no servers: {error:#}"));
-                match servers.and_then(|servers| job.measure(servers, &start_new, &row.interface, size, is_thorough)) {
-                    Ok(costs) => row.costs.push(costs),
-                    Err(error) => row.failure = Some(format!("{error:#}")),
+                match servers.as_ref().map(|servers| job.measure(servers, &row.interface, size, plan)) {
+                    Ok(Ok(costs)) => row.costs.push(costs),
+                    Ok(Err(error)) => {
+                        row.failure = Some(format!("{error:#}"));
+                        // The job may have damaged its servers or their data.
+                        running = None;
+                    }
+                    Err(error) => row.failure = Some(format!("no servers: {error:#}")),
                 }
                 eprintln!("{:5.1} s  {size:>6}  {}", started.elapsed().as_secs_f64(), row.progress());
                 started = Instant::now();
@@ -200,42 +207,32 @@ impl Group {
 
 impl Job {
     /// Returns the cost on Conclave, and then that on the other side if there is one.
-    fn measure(
-        &self,
-        servers: &Servers,
-        start_new: &dyn Fn() -> Result<Servers>,
-        interface: &str,
-        size: u32,
-        is_thorough: bool,
-    ) -> Result<Vec<Cost>> {
-        let mut samples = Vec::new();
-        for number in 0..self.samples.filter(|_| is_thorough).unwrap_or(1) {
-            let new = (number > 0 && self.compare == Comparison::AtOnce).then(start_new).transpose()?;
-            samples.push(self.sample(new.as_ref().unwrap_or(servers), interface, size, is_thorough)?);
-        }
-        Ok((0..samples[0].len()).map(|side| median(samples.iter().map(|costs| costs[side]))).collect())
-    }
-
-    fn sample(&self, servers: &Servers, interface: &str, size: u32, is_thorough: bool) -> Result<Vec<Cost>> {
+    fn measure(&self, servers: &Servers, interface: &str, size: u32, plan: &Plan) -> Result<Vec<Cost>> {
         let other = match self.compare {
-            Comparison::InTurn | Comparison::AtOnce => servers.sides.get(1),
+            Comparison::InTurn => servers.sides.get(1),
             Comparison::Baseline => servers.sides.first(),
             Comparison::None => None,
         };
         let mut sides = vec![(&servers.sides[0], &self.steps)];
         sides.extend(other.map(|side| (side, self.theirs.as_ref().unwrap_or(&self.steps))));
-        let sample = |&(side, steps): &(&Side, &Steps)| {
-            side.measure(steps, interface, size, is_thorough).with_context(|| format!("on {}", side.name))
-        };
-
-        match self.compare {
-            Comparison::AtOnce => Ok(in_parallel(&sides, sample, || ())?.0),
-            _ => sides.iter().map(sample).collect(),
+        let mut samplers = Vec::new();
+        for (side, steps) in sides {
+            let sampler = Sampler::begin(side, steps, interface, size).with_context(|| format!("on {}", side.name))?;
+            samplers.push((side.name, sampler, Vec::new()));
         }
+
+        // The sides take turns, so that a change in the machine's speed hits both.
+        for _ in 0..if plan.shrink == 1 { self.samples.unwrap_or(SAMPLES) } else { QUICK_SAMPLES } {
+            for (name, sampler, costs) in &mut samplers {
+                costs.push(sampler.sample().with_context(|| format!("on {name}"))?);
+            }
+        }
+        Ok(samplers.iter().map(|(.., costs)| median(costs)).collect())
     }
 }
 
-fn median(costs: impl Iterator<Item = Cost>) -> Cost {
-    let (mut times, mut cpu_times): (Vec<_>, Vec<_>) = costs.map(|cost| (cost.seconds, cost.cpu_seconds)).unzip();
+fn median(costs: &[Cost]) -> Cost {
+    let (mut times, mut cpu_times): (Vec<_>, Vec<_>) =
+        costs.iter().map(|cost| (cost.seconds, cost.cpu_seconds)).unzip();
     Cost { seconds: middle(&mut times), cpu_seconds: middle(&mut cpu_times) }
 }

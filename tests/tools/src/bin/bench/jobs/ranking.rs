@@ -24,12 +24,13 @@ const COMMON_JOBS: &[&str] = &[
     "Go: Put a key and see its event",
     "Go: List all keys",
     "Go: Lock and unlock",
-    "Go: Campaign and resign",
+    "Go: Lock and unlock, with the early release",
     "Go: Register an instance and leave",
+    "Go: List a service",
     "Python: Put a key",
     "Python: Get a key",
     "Rust: Lock and unlock",
-    "Rust: List a service",
+    "Node.js: Lead and step down",
     "conclavectl: `lock -- true`",
     "conclavectl: `get --prefix`",
     "conclavectl: `del --prefix`",
@@ -258,7 +259,7 @@ mod tests {
         let ranking = Ranking::of(vec![
             beside("etcd, from Go", row("slow when small", [[2.0, 1.0], [2.0, 4.0]])),
             beside("etcd", row("faster", [[1.0, 2.0], [1.0, 2.0]])),
-            beside("0.6.0", row("slower than before", [[2.0, 1.0], [2.0, 1.0]])),
+            beside("listing both revisions", row("slower than a baseline", [[2.0, 1.0], [2.0, 1.0]])),
         ]);
 
         let table = ranking.losses_table();
