@@ -280,14 +280,14 @@ catch-up --entries=80000 --state-mb=16 --rounds=1 --seconds=1
 changes --moves=2 --state-mb=4 --rounds=1 --seconds=1
 changes --moves=2 --state-mb=4 --rounds=1 --seconds=1 --etcd
 changes --state-mb=4 --rounds=1 --seconds=1 --mixed --only=add-member,backup
-deployment --instances=20 --seconds=1
+deployment --instances=20 --seconds=1 --rounds=1
 fan-out --watchers=100 --streams=2 --puts=2
 leases --leases=500 --ttl=30 --rounds=1
 locks --contenders=2 --seconds=1 --rounds=1 --kills=1
 scale --keys=20000 --seconds=1 --rounds=1
 sessions --shrink=100 --seconds=1 --ttl=10
 size --gib=0.01
-compare --page=distant,goals,slow-disk --shrink=100 --seconds=1 --rounds=1
+compare --page=distant,goals,history,slow-disk,consul-keys --shrink=100 --seconds=1 --rounds=1
 publish --trial=$results/benchmarks
 BENCHMARKS
   return "$failed"

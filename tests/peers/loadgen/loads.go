@@ -38,6 +38,7 @@ var loads = map[string]load{
 	"update":        {measure: update},
 	"nested":        {fill: fillKeys, measure: nested},
 	"grow":          {measure: grow},
+	"grow-batched":  {measure: grow},
 	"overwrite":     {measure: overwrite},
 	"watch":         {measure: watch},
 	"watch-each":    {measure: watch},
@@ -118,12 +119,15 @@ func grow(ctx context.Context, clients []*clientv3.Client, o options) (result, e
 	if err != nil {
 		return result{}, err
 	}
-	from := int(r.Count)
+	from, singles := int(r.Count), singly
+	if o.load == "grow-batched" {
+		singles = 0
+	}
 	return once(o, o.keys-from, func() error {
-		if err := fill(ctx, clients, key, from, min(singly, o.keys), o.value, 1); err != nil {
+		if err := fill(ctx, clients, key, from, min(singles, o.keys), o.value, 1); err != nil {
 			return err
 		}
-		return fill(ctx, clients, key, max(singly, from), o.keys, o.value, 100)
+		return fill(ctx, clients, key, max(singles, from), o.keys, o.value, 100)
 	})
 }
 

@@ -28,6 +28,7 @@ type options struct {
 	keys        int
 	value       int
 	rate        int
+	isRandom    bool
 	warmup      time.Duration
 	duration    time.Duration
 	statFile    string
@@ -67,6 +68,7 @@ func main() {
 	flag.IntVar(&o.keys, "keys", 10000, "distinct keys")
 	flag.IntVar(&o.value, "value", 256, "bytes of a value")
 	flag.IntVar(&o.rate, "rate", 0, "requests a second (open loop); 0 is a closed loop")
+	flag.BoolVar(&o.isRandom, "random-arrivals", false, "with -rate, requests arrive independently instead of at equal intervals")
 	flag.DurationVar(&o.warmup, "warmup", time.Second, "time before the measurement")
 	flag.DurationVar(&o.duration, "duration", 5*time.Second, "time of the measurement")
 	flag.StringVar(&o.statFile, "stat", "", "the servers' /proc/PID/stat, with commas between: their CPU time during the measurement is reported")

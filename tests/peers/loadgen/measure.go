@@ -4,12 +4,15 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"os"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 )
 
@@ -129,7 +132,52 @@ func open(ctx context.Context, o options, op operation) (result, error) {
 	return summary(o, c, recorders)
 }
 
+// openAtRandom is like open, but requests arrive as a Poisson process, and any idle client sends the next one.
+func openAtRandom(ctx context.Context, o options, op operation) (result, error) {
+	// The goroutine that announces arrivals keeps a processor while it sleeps.
+	runtime.GOMAXPROCS(runtime.GOMAXPROCS(0) + 1)
+	c := newClock(o)
+	arrivals := make(chan time.Time)
+	go func() {
+		defer close(arrivals)
+		for due := time.Now(); !c.over(due); {
+			sleepUntil(due)
+			arrivals <- due
+			due = due.Add(time.Duration(rand.ExpFloat64() * float64(time.Second) / float64(o.rate)))
+		}
+	}()
+
+	recorders := make([]recorder, o.clients)
+	var group sync.WaitGroup
+	for i := range recorders {
+		group.Go(func() {
+			n := 0
+			for due := range arrivals {
+				err := op(ctx, i, n)
+				if due.After(c.start) {
+					recorders[i].record(time.Since(due), err)
+				}
+				n++
+			}
+		})
+	}
+	c.sample()
+	group.Wait()
+	return summary(o, c, recorders)
+}
+
+// sleepUntil avoids time.Sleep, which can be a millisecond late and would then send requests in bursts.
+func sleepUntil(due time.Time) {
+	for rest := time.Until(due); rest > 0; rest = time.Until(due) {
+		duration := syscall.NsecToTimespec(rest.Nanoseconds())
+		_ = syscall.Nanosleep(&duration, nil) // After a signal, the loop sleeps again.
+	}
+}
+
 func drive(ctx context.Context, o options, op operation) (result, error) {
+	if o.rate > 0 && o.isRandom {
+		return openAtRandom(ctx, o, op)
+	}
 	if o.rate > 0 {
 		return open(ctx, o, op)
 	}

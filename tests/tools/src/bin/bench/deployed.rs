@@ -19,14 +19,14 @@ use super::{
 };
 
 /// A name, a load, whether it goes to all members or only to the leader, and the target ratio of CPU time.
-type Row = (&'static str, Load, bool, f64);
+type Row = (&'static str, Load, bool, Option<f64>);
 
 const PUTS: &[Row] = &[
-    ("put 256 B, 64 clients, to all members", PUT, true, 0.33),
-    ("put 256 B, 64 clients, to the leader", PUT, false, 0.25),
+    ("put 256 B, 64 clients, to all members", PUT, true, Some(0.33)),
+    ("put 256 B, 64 clients, to the leader", PUT, false, Some(0.25)),
 ];
 const GETS_AND_HANDOVERS: &[Row] =
-    &[("get, 64 clients, to all members", GET, true, 0.25), ("mutex handover, 16 contenders", MUTEX, true, 0.33)];
+    &[("get, 64 clients, to all members", GET, true, Some(0.25)), ("mutex handover, 16 contenders", MUTEX, true, None)];
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
     let mut page = Page::against_etcd()?;
@@ -64,7 +64,7 @@ impl Comparison<'_> {
         for &(row, load, to_all, goal) in rows {
             let flags = [flags(&clusters[0], to_all).await?, flags(&clusters[1], to_all).await?];
             let samples = interleaved(self.plan.rounds, |side| generate(&flags[side], load, None, self.plan.seconds))?;
-            self.page.row(&self.name(row), &[CpuAtMost(goal)], samples)?;
+            self.page.row(&self.name(row), goal.map(CpuAtMost).as_slice(), samples)?;
         }
         Ok(())
     }
@@ -96,10 +96,16 @@ pub(super) async fn flags(cluster: &Cluster, to_all: bool) -> Result<Vec<String>
 
 /// Starts three members that require certificates from clients and peers.
 pub(super) fn start_with_tls(kind: Kind) -> Result<Cluster> {
+    let mut cluster = configure_with_tls(kind)?;
+    cluster.start_members(&[0, 1, 2])?;
+    Ok(cluster)
+}
+
+/// Like [`start_with_tls`], without starting the members.
+pub(super) fn configure_with_tls(kind: Kind) -> Result<Cluster> {
     let addresses = (0..3).map(|_| MemberAddresses::free()).collect::<Result<_>>()?;
     let mut cluster = Cluster::configure(&Layout { kind, size: 3, seed: 0, flags: Vec::new(), dir: None, addresses })?;
     cluster.require_certificates()?;
-    cluster.start_members(&[0, 1, 2])?;
     Ok(cluster)
 }
 

@@ -69,15 +69,18 @@ pub(super) struct Plan {
     /// Seconds of each measurement, with 20 changes per second.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=600))]
     seconds: u32,
+    /// Number of samples of each row.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
     /// Only rows whose name contains one of these, such as Go,Python.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
 }
 
 impl Plan {
-    pub(super) fn published(shrink: u32) -> Self {
-        let (instances, seconds) = if shrink == 1 { (vec![10_000], 4) } else { (vec![1_000 / shrink], 1) };
-        Self { instances, seconds, only: Vec::new() }
+    pub(super) fn published(&super::Plan { shrink, seconds, rounds, .. }: &super::Plan) -> Self {
+        let only = ["No watcher", "Go: `Watch", "Python: `watch", "xDS, 10", "queries, 10", "DNS"];
+        Self { instances: vec![10_000 / shrink], seconds, rounds, only: only.map(str::to_owned).into() }
     }
 
     fn has(&self, row: &str) -> bool {
@@ -94,7 +97,9 @@ pub(super) async fn measure(plan: &Plan) -> Result<Report> {
     for &size in &plan.instances {
         let mut service = Service::start(size).await?;
         let watcher_column = format!("{size} instances: watcher, µs");
-        for &way in &ways {
+        // The first changes also pay for the start.
+        service.deploy(WAYS[0], plan.seconds).await?;
+        for &way in (0..plan.rounds).flat_map(|_| &ways) {
             let (name, .., watchers) = way;
             let costs = service.deploy(way, plan.seconds).await.context(name)?;
             report.column(&format!("{size} instances: members, µs")).add(name, costs.members_us);
@@ -105,7 +110,7 @@ pub(super) async fn measure(plan: &Plan) -> Result<Report> {
                 report.column(&format!("{size} instances: updates")).add(name, costs.updates.round());
             }
         }
-        for &(name, language) in &listers {
+        for &(name, language) in (0..plan.rounds).flat_map(|_| &listers) {
             report.column(&watcher_column).add(name, service.listing_us(language).context(name)?);
         }
     }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::{
     cpu,
-    page::{Page, first_line},
+    page::{Page, each, first_line, interleaved},
 };
 
 const WRITERS: u32 = 64;
@@ -32,9 +32,9 @@ pub(super) struct Size {
 }
 
 impl Size {
-    /// A fifth of the default, which Consul takes minutes to register.
+    /// A tenth of the default, which Consul takes minutes to register.
     pub(super) fn published(shrink: u32) -> Self {
-        Self { services: 200 / shrink, instances: 100 }
+        Self { services: 100 / shrink, instances: 100 }
     }
 }
 
@@ -49,23 +49,22 @@ struct System {
 ///
 /// # Errors
 /// Fails if a server does not start, or if any response is an error or incomplete.
-pub(super) fn run(size: Size) -> Result<Page> {
+pub(super) fn run(size: Size, rounds: u32) -> Result<Page> {
     raise_file_limit()?;
     let program = script("scripts/applications.sh", &["consul"])?;
     let mut page = Page { versions: vec![first_line(Command::new(&program).arg("version"))?], ..Page::default() };
-    let (ours, theirs, dir) = (Ports::free()?, Ports::free()?, tempfile::tempdir()?);
-    let conclave = Server::start(Kind::Conclave, &Options { flags: ours.flags(), ..Options::default() })?;
-    let consul = theirs.start_consul(&program, dir.path())?;
-    ours.wait_until_writable()?;
-    let systems = [
-        System { is_consul: false, ports: ours, pid: conclave.pid(), size },
-        System { is_consul: true, ports: theirs, pid: consul.pid(), size },
-    ];
-    let once =
-        |measure: fn(&System) -> Result<f64>| anyhow::Ok([vec![measure(&systems[0])?], vec![measure(&systems[1])?]]);
-    systems.iter().try_for_each(System::fill)?;
-    page.measurement("Resident MB after registration", once(|system| resident_mb(system.pid))?);
-    page.measurement("KB per health reply", once(System::health_reply_kb)?);
+    let samples = interleaved(rounds, |side| {
+        let (ports, dir) = (Ports::free()?, tempfile::tempdir()?);
+        if side == 1 {
+            let consul = ports.start_consul(&program, dir.path())?;
+            return System { is_consul: true, ports, pid: consul.pid(), size }.sample();
+        }
+        let conclave = Server::start(Kind::Conclave, &Options { flags: ports.flags(), ..Options::default() })?;
+        ports.wait_until_writable()?;
+        System { is_consul: false, ports, pid: conclave.pid(), size }.sample()
+    })?;
+    page.measurement("Resident MB after registration", each(&samples, |(resident_mb, _)| *resident_mb));
+    page.measurement("KB per health reply", each(&samples, |(_, reply_kb)| *reply_kb));
     Ok(page)
 }
 
@@ -84,6 +83,12 @@ pub(super) fn in_parallel<I: Send, T: Send, M>(
 }
 
 impl System {
+    /// Registers all instances. Returns the resident megabytes, and the kilobytes of a health reply.
+    fn sample(&self) -> Result<(f64, f64)> {
+        self.fill()?;
+        Ok((resident_mb(self.pid)?, self.health_reply_kb()?))
+    }
+
     /// Registers an instance with one passing check. Consul gets the catalog entry that an agent would send it.
     fn register(&self, connection: &mut Connection, number: u32) -> Result<()> {
         let (name, id) = (format!("s{}", number % self.size.services), format!("i{number}"));

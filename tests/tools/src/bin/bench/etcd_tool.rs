@@ -1,17 +1,21 @@
-//! Repeats the README's comparison of puts and gets with etcd's own `benchmark` tool.
+//! Compares the CPU time of secured puts and gets with etcd's own `benchmark` tool.
+//!
+//! With TLS, etcd passes gRPC through Go's HTTP server unless HTTP has a separate port, so both forms are measured.
 
 use std::process::Command;
 
 use anyhow::{Result, ensure};
 use conclave_client::{Keys, admin::Access};
-use conclave_tests::{cluster::APP, process::Kind};
+use conclave_tests::{
+    cluster::{APP, Cluster},
+    process::{Kind, free_ports},
+};
 
 use super::{
     Plan,
     background::value,
-    cpu,
-    deployed::{certificate_flags, start},
-    goals::{KINDS, output},
+    deployed::{certificate_flags, configure_with_tls},
+    goals::output,
     page::{Page, interleaved},
     sample::Target,
     tool,
@@ -19,45 +23,56 @@ use super::{
 
 const PUT: &str = "put --clients=64 --key-size=16 --val-size=256 --sequential-keys --key-space-size=50000";
 const GET: &str = "range greeting --clients=64";
-const REQUESTS: u32 = 50_000;
-/// The tool's default, and one connection for each client. Requests that share a connection share system calls.
-const CONNECTIONS: [&str; 2] = ["--conns=1", "--conns=64"];
-const FIGURES: [&str; 3] = ["CPU per put, µs", "peak memory after the puts, MiB", "CPU per get, µs"];
+const REQUESTS: u32 = 25_000;
+/// The request, its command, the number of connections, and the goal. Requests that share a connection share system
+/// calls. The puts are last, because they leave background work.
+const LOADS: [(&str, &str, u32, Option<f64>); 4] =
+    [("get", GET, 1, None), ("get", GET, 8, Some(0.2)), ("get", GET, 64, None), ("put", PUT, 8, None)];
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
     let mut page = Page::against_etcd()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    for connections in CONNECTIONS.into_iter().filter(|connections| plan.has(connections)) {
-        let requests = REQUESTS / plan.shrink;
-        let samples = interleaved(plan.rounds, |side| runtime.block_on(sample(KINDS[side], connections, requests)))?;
-        for (index, figure) in FIGURES.iter().enumerate() {
-            let values = samples.each_ref().map(|side| side.iter().map(|sample| sample[index]).collect());
-            page.measurement(&format!("`{connections}`: {figure}"), values);
+    for (form, has_http_port) in [("one port", false), ("separate HTTP port", true)] {
+        let start = |kind| runtime.block_on(start(kind, has_http_port));
+        let clusters = [start(Kind::Conclave)?, start(Kind::Etcd)?];
+        for (request, command, connections, goal) in LOADS {
+            let name = format!("{form}, `--conns={connections}`: CPU per {request}, µs");
+            if !plan.has(&name) {
+                continue;
+            }
+
+            let (args, requests) = (format!("{command} --conns={connections}"), REQUESTS / plan.shrink);
+            // This is a warm-up.
+            interleaved(1, |side| cpu_us_per_request(&clusters[side], &args, requests / 10))?;
+            let costs = interleaved(plan.rounds, |side| cpu_us_per_request(&clusters[side], &args, requests))?;
+            page.measurement_with_goal(&name, goal, costs);
         }
     }
     Ok(page)
 }
 
-/// Returns the [`FIGURES`] of a new cluster.
-async fn sample(kind: Kind, connections: &str, requests: u32) -> Result<[f64; 3]> {
-    let cluster = start(kind, true).await?;
+async fn start(kind: Kind, has_http_port: bool) -> Result<Cluster> {
+    let mut cluster = configure_with_tls(kind)?;
+    if has_http_port {
+        for member in &mut cluster.members {
+            member.flags.push(format!("--listen-client-http-urls=https://{}", free_ports()?.0));
+        }
+    }
+    cluster.start_members(&[0, 1, 2])?;
+    cluster.enable_authentication().await?;
+
     let root = cluster.root(0).await?;
     // The tool's keys are binary numbers without a prefix.
     root.admin().grant_permission(APP, Access::Readwrite, Keys::prefix("")).await?;
     root.put("greeting", value(0, 256)).await?;
+    Ok(cluster)
+}
 
-    let members = Target::all(&cluster);
-    let cpu_seconds = || members.servers.iter().map(|server| cpu::seconds_of(server.pid())).sum::<Result<f64>>();
-    let cpu_us_per_request = |command: &str| {
-        let before = cpu_seconds()?;
-        report(
-            &members.endpoints,
-            &certificate_flags(&cluster),
-            &format!("{command} --total={requests} {connections}"),
-        )?;
-        anyhow::Ok((cpu_seconds()? - before) * 1e6 / f64::from(requests))
-    };
-    Ok([cpu_us_per_request(PUT)?, members.memory()? as f64, cpu_us_per_request(GET)?])
+fn cpu_us_per_request(cluster: &Cluster, args: &str, requests: u32) -> Result<f64> {
+    let members = Target::all(cluster);
+    let before_us = members.cpu_us()?;
+    report(&members.endpoints, &certificate_flags(cluster), &format!("{args} --total={requests}"))?;
+    Ok((members.cpu_us()? - before_us) / f64::from(requests))
 }
 
 /// Runs the tool and returns its report.

@@ -44,7 +44,7 @@ async fn compare(plan: &Plan) -> Result<Page> {
         let on_etcd_client = rest(Kind::Conclave, &[]).await?;
 
         // The package's CPU time is one of the everyday jobs.
-        let memory = [&on_package, &etcd].map(|side| vec![side.resident_mb]);
+        let memory = [&on_package, &etcd].map(|side| side.resident_mb.clone());
         page.measurement(&format!("{name} on Conclave's package: memory, MB"), memory);
         let goal = has_goal.then_some(ETCD_CLIENT_CPU_GOAL);
         add_costs(&mut page, &format!("{name} on etcd's client"), goal, [&on_etcd_client, &etcd]);
@@ -76,13 +76,13 @@ pub(super) async fn resting_cpu(kind: Kind, size: u32, seconds: u32) -> Result<f
 
 fn add_costs(page: &mut Page, name: &str, cpu_goal: Option<f64>, sides: [&RestingCosts; 2]) {
     page.measurement_with_goal(&format!("{name}: CPU, ms/s"), cpu_goal, sides.map(|side| side.cpu_ms_per_s.clone()));
-    page.measurement(&format!("{name}: memory, MB"), sides.map(|side| vec![side.resident_mb]));
+    page.measurement(&format!("{name}: memory, MB"), sides.map(|side| side.resident_mb.clone()));
 }
 
 /// The totals of all members.
 struct RestingCosts {
     cpu_ms_per_s: Vec<f64>,
-    resident_mb: f64,
+    resident_mb: Vec<f64>,
 }
 
 struct Fleet {
@@ -114,11 +114,11 @@ impl Fleet {
         // The work of the start must not count.
         wait_one_period(seconds).await;
 
-        let mut cpu_ms_per_s = Vec::new();
+        let (mut cpu_ms_per_s, mut resident_mb) = (Vec::new(), Vec::new());
         for _ in 0..SAMPLES {
             cpu_ms_per_s.push(self.cpu_ms_per_s(seconds).await?);
+            resident_mb.push(Target::all(&self.cluster).resident_mb()?);
         }
-        let resident_mb = Target::all(&self.cluster).resident_mb()?;
 
         // The applications answer only if they have lost nothing.
         self.applications.counters()?;

@@ -18,7 +18,7 @@ use super::{
     Plan,
     background::fill,
     middle,
-    page::{Page, interleaved},
+    page::{Page, each, interleaved},
     rank,
 };
 
@@ -49,7 +49,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
             runtime.block_on(sample(&server.url(), heavy, plan))
         })?;
         for (index, figure) in FIGURES.iter().enumerate() {
-            let values = samples.each_ref().map(|side| side.iter().map(|sample| sample[index]).collect());
+            let values = each(&samples, |sample| sample[index]);
             page.measurement(&format!("flood of {name}: {figure}, ms"), values);
         }
     }

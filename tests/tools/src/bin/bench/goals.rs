@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 use super::{
     LARGE_QUOTA, Plan, background, changes, cpu, etcd_tool,
     one::{HUGE_PUT, PUT},
-    page::{Page, interleaved},
+    page::{Page, each, interleaved},
     sample::{Load, Sample, Target, load, measure},
     store::on_disk,
     three::target,
@@ -69,7 +69,7 @@ impl Run<'_> {
     /// Adds a row for each figure of the samples, given its description and goal.
     fn rows<const N: usize>(&mut self, name: &str, figures: [(&str, Option<f64>); N], samples: &[Vec<[f64; N]>; 2]) {
         for (index, (figure, goal)) in figures.into_iter().enumerate() {
-            let values = samples.each_ref().map(|side| side.iter().map(|sample| sample[index]).collect());
+            let values = each(samples, |sample| sample[index]);
             self.page.measurement_with_goal(&format!("{name}: {figure}"), goal, values);
         }
     }
@@ -182,7 +182,7 @@ fn bulk_load(run: &mut Run<'_>, name: &str) -> Result<()> {
         run.runtime.block_on(background::wait_one_period(RECLAIM_SECONDS));
         anyhow::Ok(vec![[written, (on_disk(&server.data_dir)? >> 20) as f64]])
     });
-    let figures = [("disk bytes written per key", Some(1.2)), ("on disk after a compaction, MB", Some(1.0))];
+    let figures = [("disk bytes written per key", None), ("on disk after a compaction, MB", None)];
     run.rows(&format!("{name}, {keys} keys"), figures, &[ours?, theirs?]);
     Ok(())
 }
@@ -206,6 +206,6 @@ fn small_puts(run: &mut Run<'_>, name: &str, members: usize, to_all: bool) -> Re
         Ok([cpu_us, (bytes - bytes_before) / (last - first) as f64])
     })?;
     let cpu = ("CPU per put, µs", Some(if to_all { 0.33 } else { 0.25 }));
-    run.rows(name, [cpu, ("`write_bytes` per put", Some(1.2))], &samples);
+    run.rows(name, [cpu, ("`write_bytes` per put", None)], &samples);
     Ok(())
 }

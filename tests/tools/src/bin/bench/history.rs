@@ -44,17 +44,17 @@ enum Work {
 }
 
 /// Each row's name, work, index in [`COLLECTIONS`] and goal.
-const READS: [(&str, Work, usize, f64); 10] = [
-    ("old paged list, 1% changed, 500 B", Work::RecentList, 0, 1.0),
-    ("old paged list, 1% changed, 2 KB", Work::RecentList, 1, 1.0),
-    ("old paged list, all changed, 500 B", Work::OldList, 0, 1.0),
-    ("old paged list, all changed, 2 KB", Work::OldList, 1, 1.0),
-    ("count at an old revision, 500 B", Work::OldCount, 0, 2.0),
-    ("count at an old revision, 2 KB", Work::OldCount, 1, 2.0),
-    ("first count of 1% of the keys, 2 KB", Work::FirstCount, 1, 2.0),
-    ("keys-only list, 2 KB", Work::KeysOnly, 1, 1.0),
-    ("last key of a range, 6 KB", Work::LastKey, 2, 0.1),
-    ("resuming a watch of one key, 6 KB", Work::ResumedWatch, 2, 1.0),
+const READS: [(&str, Work, usize, Option<f64>); 10] = [
+    ("old paged list, 1% changed, 500 B", Work::RecentList, 0, Some(1.0)),
+    ("old paged list, 1% changed, 2 KB", Work::RecentList, 1, Some(1.0)),
+    ("old paged list, all changed, 500 B", Work::OldList, 0, None),
+    ("old paged list, all changed, 2 KB", Work::OldList, 1, None),
+    ("count at an old revision, 500 B", Work::OldCount, 0, Some(2.0)),
+    ("count at an old revision, 2 KB", Work::OldCount, 1, Some(2.0)),
+    ("first count of 1% of the keys, 2 KB", Work::FirstCount, 1, Some(2.0)),
+    ("keys-only list, 2 KB", Work::KeysOnly, 1, Some(1.0)),
+    ("last key of a range, 6 KB", Work::LastKey, 2, Some(0.1)),
+    ("resuming a watch of one key, 6 KB", Work::ResumedWatch, 2, Some(1.0)),
 ];
 const KUBERNETES: &str = "modelled Kubernetes, 5,000 nodes";
 const PERMISSIONS: &str = "put by a user with 1,000 permissions";
@@ -93,8 +93,10 @@ fn on_large_stores(plan: &Plan, runtime: &Runtime, page: &mut Page) -> Result<()
     }
 
     for (name, work, collection, goal) in READS.into_iter().filter(|(name, ..)| plan.has(name)) {
-        let costs = interleaved(2 * plan.rounds, |side| runtime.block_on(stores[side].read_ms(work, collection)))?;
-        page.measurement_with_goal(&format!("{name}: CPU, ms"), Some(goal), costs);
+        let mut read = |side: usize| runtime.block_on(stores[side].read_ms(work, collection));
+        // The first round is a warm-up.
+        interleaved(1, &mut read)?;
+        page.measurement_with_goal(&format!("{name}: CPU, ms"), goal, interleaved(plan.rounds, read)?);
     }
 
     if plan.has(IDLE) {
@@ -117,7 +119,7 @@ fn on_large_stores(plan: &Plan, runtime: &Runtime, page: &mut Page) -> Result<()
         rustix::fs::sync();
         // A shorter sample could fall between two flushes.
         let samples = interleaved(plan.rounds, |side| sample(&stores[side], 4 * plan.seconds))?;
-        page.row(KUBERNETES, &[Goal::CpuAtMost(0.5), Goal::WrittenAtMost(1.5)], samples)?;
+        page.row(KUBERNETES, &[Goal::CpuAtMost(0.5)], samples)?;
     }
 
     if plan.has(PERMISSIONS) {

@@ -17,6 +17,7 @@ mod collection;
 mod consul_keys;
 #[path = "../../control_plane.rs"]
 mod control_plane;
+mod cores;
 mod cpu;
 mod deployed;
 mod deployment;
@@ -36,6 +37,7 @@ mod impact;
 mod jobs;
 mod leases;
 mod load_program;
+mod lock_syncs;
 mod locks;
 mod many;
 mod memory;
@@ -50,6 +52,7 @@ mod results;
 mod sample;
 mod scale;
 mod sessions;
+mod single_threads;
 mod size;
 mod slow_disk;
 mod stacks;
@@ -80,7 +83,9 @@ const PAGES: &[(&str, Measure)] = &[
     ("memory", memory::run),
     ("tail-latency", tails::run),
     ("stacks", stacks::run),
-    ("distant", distant::run),
+    ("zones", distant::zones),
+    ("distant", distant::regions),
+    ("cores", cores::run),
     ("calls", one::calls),
     ("flood", flood::run),
     ("goals", goals::run),
@@ -108,8 +113,8 @@ struct Plan {
     /// Seconds of each measurement, after half a second of warm-up.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
-    /// Number of rounds. Each runs the two servers in the order A, B, B, A.
-    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Number of samples of each server. They run in the order A, B, B, A.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// Only loads whose name contains this.
     #[arg(long)]
@@ -119,6 +124,8 @@ struct Plan {
     shrink: u32,
     #[command(flatten)]
     steady: Steady,
+    #[command(flatten)]
+    zones: distant::Zones,
     /// Only the loads with exactly these names, unless it is empty.
     #[arg(skip)]
     names: &'static [&'static str],

@@ -39,9 +39,8 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
     }
 
     if plan.has(OVERWRITES) {
-        // A pair of samples takes over half a minute, so there is only one.
-        let [ours, theirs] = KINDS.map(|kind| runtime.block_on(overwritten_peak_mib(kind, plan)));
-        page.measurement(OVERWRITES, [vec![ours?], vec![theirs?]]);
+        let samples = interleaved(plan.rounds, |side| runtime.block_on(overwritten_peak_mib(KINDS[side], plan)))?;
+        page.measurement(OVERWRITES, samples);
     }
     Ok(page)
 }

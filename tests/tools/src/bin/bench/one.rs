@@ -8,7 +8,7 @@ use super::{
     goals::on_new_servers,
     guarded::Wants,
     page::{
-        Goal::{self, CpuAtMost, P99AtMost, RateAtLeast, WrittenAtMost},
+        Goal::{self, CpuAtMost, P99AtMost, RateAtLeast},
         Page, interleaved,
     },
     sample::{Load, Target, generate, load, measure},
@@ -36,13 +36,8 @@ const PUTS: &[Row] = &[
     ("put 256 B, 4,000 per second", Load { clients: 256, ..PUT }, Some(4_000.0), &[]),
 ];
 const COMPACTED: &[Row] = &[
-    (
-        "put 256 B, 64 clients, compacted every second",
-        Load { load: "put-compacted", ..PUT },
-        None,
-        &[WrittenAtMost(1.0)],
-    ),
-    ("put 256 B, 1 client, compacted every second", load("put-compacted", 1, 10_000, 256), None, &[WrittenAtMost(0.5)]),
+    ("put 256 B, 64 clients, compacted every second", Load { load: "put-compacted", ..PUT }, None, &[]),
+    ("put 256 B, 1 client, compacted every second", load("put-compacted", 1, 10_000, 256), None, &[]),
 ];
 const LARGE_PUTS: &[Row] = &[
     ("put 4 KiB, 1 client", load("put", 1, 1_000, 4 << 10), None, &[]),

@@ -118,13 +118,18 @@ impl Page {
     }
 }
 
-/// Measures in A B B A order, so that machine noise affects both sides equally.
+/// Takes one sample of each side per round, in A B B A order, so that machine noise affects both sides equally.
 pub(super) fn interleaved<T>(rounds: u32, mut measure: impl FnMut(usize) -> Result<T>) -> Result<[Vec<T>; 2]> {
     let mut sides = [Vec::new(), Vec::new()];
-    for side in (0..rounds).flat_map(|_| [0, 1, 1, 0]) {
+    for side in (0..rounds).flat_map(|round| if round % 2 == 0 { [0, 1] } else { [1, 0] }) {
         sides[side].push(measure(side)?);
     }
     Ok(sides)
+}
+
+/// Returns one figure of each sample of both sides.
+pub(super) fn each<T, F>(samples: &[Vec<T>; 2], figure: impl Fn(&T) -> F) -> [Vec<F>; 2] {
+    samples.each_ref().map(|side| side.iter().map(&figure).collect())
 }
 
 pub(super) fn first_line(command: &mut Command) -> Result<String> {

@@ -12,7 +12,7 @@ use super::{
 };
 
 /// The pages in which there is no etcd for another build to stand in for.
-const WITHOUT_ETCD: [&str; 4] = ["threads", "stacks", "zookeeper", "consul"];
+const WITHOUT_ETCD: [&str; 5] = ["cores", "threads", "stacks", "zookeeper", "consul"];
 /// A name for the pages `zookeeper` and `consul-keys` together.
 const OTHERS: &str = "others";
 /// Another name for the page `calls`.
@@ -136,7 +136,7 @@ pub(crate) fn run() -> Result<()> {
         Command::CatchUp(plan) => runtime.block_on(catch_up::report(&plan)),
         Command::Changes(plan) => runtime.block_on(changes::report(&plan)),
         Command::Deployment(plan) => runtime.block_on(deployment::measure(&plan))?.finish("CPU time per change"),
-        Command::Discovery(size) => discovery::run(size).map(|page| report::print("discovery", &page)),
+        Command::Discovery(size) => discovery::run(size, 1).map(|page| report::print("discovery", &page)),
         Command::FanOut(plan) => runtime.block_on(fan_out::report(plan)),
         Command::Follow(plan) => runtime.block_on(follow::report(plan)),
         Command::Jobs(plan) => jobs::run(&plan)?.finish(),

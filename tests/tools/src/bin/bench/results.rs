@@ -17,11 +17,11 @@ use conclave_tests::process::root;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Measure, Page, Plan, Steady, consul_keys, deployed, deployment, discovery, etcd_tool, fleet, flood, history, jobs,
-    machine, many, memory, middle, one,
+    Measure, Page, Plan, Steady, cores, deployed, deployment, discovery, distant, etcd_tool, fleet, flood, history,
+    jobs, lock_syncs, machine, many, memory, middle, one,
     report::{self, Report, table},
     sessions::{self, Part},
-    stacks,
+    single_threads, stacks,
     summary::{self, Summary},
     tails, threads, three,
 };
@@ -29,47 +29,66 @@ use super::{
 const START: &str = "<!-- results: ";
 const END: &str = "<!-- end -->";
 
-/// Each section's name, its comparison, and its loads if it does not show them all.
-const SECTIONS: [(&str, Measure, &[&str]); 19] = [
-    ("jobs", job_page, &[]),
-    ("fleet", fleet::run, &["100 applications", "1,000 applications"]),
-    ("sessions", |plan| session_page(plan, Part::Cost), &[]),
-    ("capacity", |plan| session_page(plan, Part::Capacity), &[]),
-    ("applications", |plan| session_page(plan, Part::Applications), &[]),
-    ("deployment", |plan| page_of(deployment::measure(&deployment::Plan::published(plan.shrink))), &[]),
-    // The headline figures get more and longer samples.
-    ("deployed", |plan| deployed::run(&Plan { seconds: 2 * plan.seconds, rounds: 2, ..plan.clone() }), &[]),
+/// The number of samples of each row.
+const ROUNDS: u32 = 3;
+
+/// Each section's name, its comparison, and its loads if it does not show them all. The most important are first.
+const SECTIONS: [(&str, Measure, &[&str]); 21] = [
+    ("zones", distant::zones, &[]),
     ("etcd-tool", etcd_tool::run, &[]),
-    ("memory", |plan| memory::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
-    ("tail-latency", |plan| tails::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
-    ("stacks", |plan| stacks::run(&Plan { rounds: 2, ..plan.clone() }), &[]),
-    ("history", history::run, &[]),
+    ("cores", cores::run, &[]),
+    ("lock-syncs", lock_syncs::run, &[]),
+    ("deployed", deployed::run, DEPLOYED),
+    ("fleet", fleet::run, &["1,000 applications"]),
+    ("jobs", job_page, &[]),
+    ("memory", memory::run, &[]),
+    ("tail-latency", tails::run, &[]),
+    ("three-members", |plan| three::run(&brief(plan)), THREE_MEMBERS),
+    ("flood", |plan| flood::run(&brief(plan)), &["writes"]),
+    ("history", history::run, HISTORY),
+    ("many-keys", |plan| many::run(&brief(plan)), &["3 M"]),
+    ("capacity", |plan| session_page(plan, Part::Rest), &[]),
+    ("one-member", |plan| one::run(&brief(plan)), ONE_MEMBER),
+    ("discovery", |plan| discovery::run(discovery::Size::published(plan.shrink), plan.rounds), &[]),
+    ("stacks", |plan| stacks::run(&brief(plan)), &[]),
     ("threads", threads::run, &[]),
-    ("one-member", one::run, ONE_MEMBER),
-    ("three-members", three::run, THREE_MEMBERS),
-    ("flood", |plan| flood::run(&Plan { seconds: 1, ..plan.clone() }), &["writes"]),
-    ("consul-keys", consul_keys::run, &[]),
-    ("discovery", |plan| discovery::run(discovery::Size::published(plan.shrink)), &[]),
-    ("many-keys", many::run, &["1 M", "3 M"]),
+    ("single-threads", single_threads::run, &[]),
+    ("applications", |plan| session_page(plan, Part::Applications), &[]),
+    ("deployment", |plan| page_of(deployment::measure(&deployment::Plan::published(plan))), &[]),
+];
+const DEPLOYED: &[&str] = &[
+    "secured: put 256 B, 64 clients, to all members",
+    "secured: get, 64 clients, to all members",
+    "secured: mutex handover, 16 contenders",
+    "plain: put 256 B, 64 clients, to all members",
+    "plain: get, 64 clients, to all members",
+];
+const HISTORY: &[&str] = &[
+    "old paged list, 1% changed, 500 B",
+    "old paged list, 1% changed, 2 KB",
+    "old paged list, all changed, 500 B",
+    "old paged list, all changed, 2 KB",
+    "count at an old revision, 500 B",
+    "count at an old revision, 2 KB",
+    "modelled Kubernetes, 5,000 nodes",
 ];
 const ONE_MEMBER: &[&str] = &[
     "put 256 B, 1 client",
     "put 256 B, 64 clients",
-    "put 100 KiB, 64 clients",
     "get, 64 clients",
     "list of 500 × 1 KiB, 16 clients",
     "events, 1,000 watchers of one prefix",
-    "Lock service, 16 clients on one lock",
-    "noise: put 256 B, 64 clients, Conclave on both sides",
 ];
-const THREE_MEMBERS: &[&str] =
-    &["put 256 B, 1 client, to the leader", "put 256 B, 1,000 clients, to all members", three::IDLE, three::GAP];
+const THREE_MEMBERS: &[&str] = &["put 256 B, 1 client, to the leader", three::IDLE, three::GAP];
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Selection {
     /// Measure only these sections, and keep the stored samples of the others.
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(SECTIONS.map(|(name, ..)| name)))]
     section: Vec<String>,
+    /// Leave out these sections.
+    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(SECTIONS.map(|(name, ..)| name)))]
+    except: Vec<String>,
     /// With `--section jobs`, measure only the rows that contain this again, on the commit of the others.
     #[arg(long)]
     only: Option<String>,
@@ -90,38 +109,64 @@ struct Run {
     page: Page,
 }
 
-pub(super) fn publish(Selection { section: chosen, only, commit, trial, steady }: &Selection) -> Result<()> {
+/// Measures the selected sections, and updates the pages after each.
+///
+/// # Errors
+/// Fails if a section did, but only after measuring the others.
+pub(super) fn publish(Selection { section: chosen, except, only, commit, trial, steady }: &Selection) -> Result<()> {
     let commit = commit.clone().unwrap_or_else(super::commit);
     let output_dir = trial.as_deref().unwrap_or(root());
-    let (seconds, shrink) = if trial.is_some() { (1, 50) } else { (2, 1) };
+    let (seconds, rounds, shrink) = if trial.is_some() { (1, 1, 50) } else { (2, ROUNDS, 1) };
     let steady = if trial.is_some() { Steady { steady_seconds: 1 } } else { *steady };
     ensure!(only.is_none() || chosen == &["jobs"], "--only needs --section jobs");
 
-    let mut outcome = Ok(());
-    let is_chosen = |name: &str| chosen.is_empty() || chosen.iter().any(|one| one == name);
+    let (mut durations, mut failed) = (Vec::new(), Vec::new());
+    let has = |sections: &[String], name: &str| sections.iter().any(|section| section == name);
+    let is_chosen = |name: &str| (chosen.is_empty() || has(chosen, name)) && !has(except, name);
     for (name, measure, names) in SECTIONS.into_iter().filter(|(name, ..)| is_chosen(name)) {
         let started = Instant::now();
         // Otherwise the previous section's files would count as bytes written by this one.
         rustix::fs::sync();
-        let mut page =
-            measure(&Plan { seconds, rounds: 1, only: only.clone(), shrink, steady, names }).context(name)?;
-        report::print(&format!("{name}, in {} s", started.elapsed().as_secs()), &page);
-        summary::check_names(name, &page)?;
-        if only.is_some() && path_of(output_dir, name).exists() {
-            let earlier = load(output_dir, name)?;
-            ensure!(earlier.commit == commit, "the other rows are of commit {}", earlier.commit);
-            page.jobs = page.jobs.over(earlier.page.jobs);
+        let zones = distant::Zones::default();
+        let plan = Plan { seconds, rounds, only: only.clone(), shrink, steady, zones, names };
+        let outcome = measure(&plan).and_then(|page| store(output_dir, name, page, &commit, only.is_some()));
+        if let Err(error) = outcome {
+            eprintln!("the section {name} failed: {error:#}");
+            failed.push(name);
         }
-        // The table shows a failed job as such, so the other rows are still worth writing.
-        outcome = outcome.and(page.jobs.check());
-
-        let json = serde_json::to_string(&Run { commit: commit.clone(), machine: machine(), page })?;
-        let one_sample_per_line = json.replace("},{\"", "},\n{\"");
-        write(&path_of(output_dir, name), &(one_sample_per_line + "\n"))?;
+        let elapsed_seconds = started.elapsed().as_secs().to_string();
+        eprintln!("the section {name} took {elapsed_seconds} s");
+        durations.push(vec![name.to_owned(), elapsed_seconds]);
     }
 
-    let files = generate_from(output_dir).context("the samples are stored, but the pages are not updated")?;
-    files.iter().try_for_each(|(path, text)| write(&output_dir.join(path), text)).and(outcome)
+    println!("{}", table(&["Section", "Seconds"], durations.into_iter()));
+    ensure!(failed.is_empty(), "some sections failed; repeat them with --section={}", failed.join(","));
+    Ok(())
+}
+
+/// Stores a section's samples, and updates the pages. A partial page replaces only its own jobs.
+fn store(dir: &Path, section: &str, mut page: Page, commit: &str, is_partial: bool) -> Result<()> {
+    report::print(section, &page);
+    summary::check_names(section, &page)?;
+    if is_partial && path_of(dir, section).exists() {
+        let earlier = load(dir, section)?;
+        ensure!(earlier.commit == commit, "the other rows are of commit {}", earlier.commit);
+        page.jobs = page.jobs.over(earlier.page.jobs);
+    }
+    // The table shows a failed job as such, so the other rows are still worth writing.
+    let outcome = page.jobs.check();
+
+    let json = serde_json::to_string(&Run { commit: commit.to_owned(), machine: machine(), page })?;
+    let one_sample_per_line = json.replace("},{\"", "},\n{\"");
+    write(&path_of(dir, section), &(one_sample_per_line + "\n"))?;
+
+    let files = generate_from(dir).context("the samples are stored, but the pages are not updated")?;
+    files.iter().try_for_each(|(path, text)| write(&dir.join(path), text)).and(outcome)
+}
+
+/// Returns the plan with the shortest samples.
+fn brief(plan: &Plan) -> Plan {
+    Plan { seconds: 1, ..plan.clone() }
 }
 
 fn job_page(plan: &Plan) -> Result<Page> {

@@ -27,6 +27,8 @@ const ON_PACKAGE: Case = ("Conclave's Go package", Kind::Conclave, true);
 const ON_ETCD_CLIENT: Case = ("Conclave, etcd's client", Kind::Conclave, false);
 const ETCD: Case = ("etcd", Kind::Etcd, false);
 
+const SAMPLES: usize = 3;
+
 const COST_SESSIONS: u32 = 10_000;
 /// A store that never changed would hide the work after each change, and many writes would drown the result in noise.
 const COST_WRITES_PER_SECOND: u32 = 4;
@@ -42,6 +44,8 @@ const EXPIRY_MARGIN_SECONDS: u32 = 5;
 const APPLICATIONS: u32 = 100;
 /// Each has its own threads, and a Python process with a thousand threads misses its heartbeats.
 const PYTHON_APPLICATIONS_PER_PROCESS: u32 = 10;
+/// Covers one renewal of every application's session.
+const APPLICATION_SAMPLE_SECONDS: u32 = 7;
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub(super) enum Part {
@@ -49,6 +53,8 @@ pub(super) enum Part {
     Cost,
     /// 100,000 sessions and a writer, through the leader's death
     Capacity,
+    /// What 100,000 resting sessions cost, without a failure
+    Rest,
     /// What a resting Go, Rust and Python application costs
     Applications,
 }
@@ -111,23 +117,26 @@ pub(super) async fn measure(plan: &Plan, part: Part) -> Result<Report> {
             }
 
             // With few sessions, the leases' share can vanish in the noise.
-            for (measure, sessions, leases, limit) in [
-                (
-                    "Added CPU, as a multiple of leases",
-                    sessions.members_ms_per_s,
-                    leases.members_ms_per_s,
-                    MAX_CPU_MULTIPLE,
-                ),
-                ("Added memory, as a multiple of leases", sessions.members_mb, leases.members_mb, MAX_MEMORY_MULTIPLE),
-            ] {
-                if leases > 0.0 {
-                    report.column(ON_PACKAGE.0).add_limited(measure, sessions / leases, limit);
+            let column = report.column(ON_PACKAGE.0);
+            for (sessions, leases) in sessions.iter().zip(leases) {
+                if leases.members_ms_per_s > 0.0 {
+                    let multiple = sessions.members_ms_per_s / leases.members_ms_per_s;
+                    column.add_limited("Added CPU, as a multiple of leases", multiple, MAX_CPU_MULTIPLE);
+                }
+                if leases.members_mb > 0.0 {
+                    let multiple = sessions.members_mb / leases.members_mb;
+                    column.add_limited("Added memory, as a multiple of leases", multiple, MAX_MEMORY_MULTIPLE);
                 }
             }
         }
         Part::Capacity => {
             for case in [ON_PACKAGE].into_iter().chain(etcd) {
                 capacity(plan, case, report.column(case.0)).await.context(case.0)?;
+            }
+        }
+        Part::Rest => {
+            for case in [ON_PACKAGE].into_iter().chain(etcd) {
+                rest(plan, case, report.column(case.0)).await.context(case.0)?;
             }
         }
         Part::Applications => {
@@ -165,12 +174,20 @@ impl Usage {
         })
     }
 
+    async fn samples(cluster: &Cluster, load: &[LoadProgram], seconds: u32) -> Result<Vec<Self>> {
+        let mut samples = Vec::new();
+        for _ in 0..SAMPLES {
+            samples.push(Self::sample(cluster, load, seconds).await?);
+        }
+        Ok(samples)
+    }
+
     /// Returns what the load that `start` returns adds to a cluster that has just started.
     async fn added(
         cluster: &Cluster,
         seconds: u32,
         start: impl FnOnce() -> Result<Vec<LoadProgram>>,
-    ) -> Result<(Self, Vec<LoadProgram>)> {
+    ) -> Result<(Vec<Self>, Vec<LoadProgram>)> {
         // The work of either start must not count.
         let settle_seconds = seconds.div_ceil(5);
         wait_one_period(settle_seconds).await;
@@ -178,13 +195,15 @@ impl Usage {
 
         let load = start()?;
         wait_one_period(settle_seconds).await;
-        let mut usage = Self::sample(cluster, &load, seconds).await?;
-        usage.members_ms_per_s -= base.members_ms_per_s;
-        usage.members_mb -= base.members_mb;
+        let mut samples = Self::samples(cluster, &load, seconds).await?;
+        for usage in &mut samples {
+            usage.members_ms_per_s -= base.members_ms_per_s;
+            usage.members_mb -= base.members_mb;
+        }
 
         let lost = total(&load, |counters| counters.lost)?;
         ensure!(lost == 0.0, "{lost} sessions or locks were lost");
-        Ok((usage, load))
+        Ok((samples, load))
     }
 }
 
@@ -197,22 +216,50 @@ fn start_writer(cluster: &Cluster, per_second: u32) -> Result<LoadProgram> {
     LoadProgram::start(command.arg(format!("--size={per_second}")))
 }
 
-async fn cost(plan: &Plan, (name, kind, uses_package): Case, report: &mut Report) -> Result<Usage> {
+async fn cost(plan: &Plan, (name, kind, uses_package): Case, report: &mut Report) -> Result<Vec<Usage>> {
     let size = COST_SESSIONS / plan.shrink;
     let cluster = Cluster::unproxied(kind, 3, Vec::new())?;
     let _writer = start_writer(&cluster, COST_WRITES_PER_SECOND)?;
     let open = || Ok(vec![plan.open_sessions(&cluster, size, uses_package)?]);
-    // The cost of the leases is small, and divides the others. It therefore needs a longer sample.
-    let seconds = if kind == Kind::Conclave { 2 * plan.seconds } else { plan.seconds };
-    let (usage, sessions) = Usage::added(&cluster, seconds, open).await.context(name)?;
+    let (samples, sessions) = Usage::added(&cluster, plan.seconds, open).await.context(name)?;
     let opened = total(&sessions, |counters| counters.opened)?;
     ensure!(opened == f64::from(size), "{name}: only {opened} of {size} sessions were opened");
 
     let column = report.column(name);
-    column.add("Members' added CPU, ms/s", usage.members_ms_per_s);
-    column.add("Members' added memory, MB", usage.members_mb);
-    column.add("Clients' CPU, ms/s", usage.load_ms_per_s);
-    Ok(usage)
+    for usage in &samples {
+        column.add("Members' added CPU, ms/s", usage.members_ms_per_s);
+        column.add("Members' added memory, MB", usage.members_mb);
+        column.add("Clients' CPU, ms/s", usage.load_ms_per_s);
+    }
+    Ok(samples)
+}
+
+async fn rest(plan: &Plan, (_, kind, uses_package): Case, column: &mut Column) -> Result<()> {
+    let size = CAPACITY_SESSIONS / plan.shrink;
+    let cluster = Cluster::unproxied(kind, 3, Vec::new())?;
+    let writer = start_writer(&cluster, CAPACITY_WRITES_PER_SECOND)?;
+    let sessions = plan.open_sessions(&cluster, size, uses_package)?;
+    // The work of the start must not count.
+    wait_one_period(plan.seconds.div_ceil(2)).await;
+    writer.counters()?;
+
+    add_resting_costs(plan, &cluster, &sessions, column).await?;
+    let writes = writer.counters()?;
+    let p99_ms = writes.p99_ms.context("no write ended")?;
+    column.add_p99("Writes beside resting sessions: p99, ms", p99_ms, writes.recent_writes, None);
+    let Counters { opened, lost, .. } = sessions.counters()?;
+    column.add("Sessions not opened, or lost", f64::from(size) - opened + lost);
+    Ok(())
+}
+
+/// By default, 1,500 writes are due meanwhile. That leaves the 1,000 of a percentile even if the busy writer skips some.
+async fn add_resting_costs(plan: &Plan, cluster: &Cluster, sessions: &LoadProgram, column: &mut Column) -> Result<()> {
+    for usage in Usage::samples(cluster, slice::from_ref(sessions), plan.seconds).await? {
+        column.add("Members' CPU, ms/s", usage.members_ms_per_s);
+        column.add("Members' memory, MB", usage.members_mb);
+        column.add("Clients' CPU, ms/s", usage.load_ms_per_s);
+    }
+    Ok(())
 }
 
 async fn capacity(plan: &Plan, (_, kind, uses_package): Case, column: &mut Column) -> Result<()> {
@@ -239,13 +286,8 @@ async fn capacity(plan: &Plan, (_, kind, uses_package): Case, column: &mut Colum
     column.add("Time to open them, s", started.elapsed().as_secs_f64());
     add_write_latency(column, "while they open", None)?;
 
-    // By default, 1,250 writes are due. That leaves the 1,000 of a percentile even if the busy writer skips some.
-    let rest_seconds = 5 * plan.seconds / 2;
-    let usage = Usage::sample(&cluster, slice::from_ref(&sessions), rest_seconds).await?;
+    add_resting_costs(plan, &cluster, &sessions, column).await?;
     add_write_latency(column, "beside resting sessions", limit(MAX_WRITE_P99_MS))?;
-    column.add("Members' CPU, ms/s", usage.members_ms_per_s);
-    column.add("Members' memory, MB", usage.members_mb);
-    column.add("Clients' CPU, ms/s", usage.load_ms_per_s);
     let lost = sessions.counters()?.lost;
     column.add_limited("Sessions lost before any failure", lost, limit(0.0));
     if lost > 0.0 {
@@ -291,9 +333,11 @@ async fn applications(plan: &Plan, language: Language, column: &mut Column) -> R
     let commands = (0..size / per_process).map(command).collect::<Result<Vec<_>>>()?;
     let start_all = || Ok(in_parallel(commands, |mut command| LoadProgram::start(&mut command), || ())?.0);
 
-    let (usage, _) = Usage::added(&cluster, plan.seconds, start_all).await?;
+    let (samples, _) = Usage::added(&cluster, plan.seconds.min(APPLICATION_SAMPLE_SECONDS), start_all).await?;
     let per_application = 1e3 / f64::from(size);
-    column.add("Members' CPU per application, µs/s", usage.members_ms_per_s * per_application);
-    column.add("The application's own CPU, µs/s", usage.load_ms_per_s * per_application);
+    for usage in samples {
+        column.add("Members' CPU per application, µs/s", usage.members_ms_per_s * per_application);
+        column.add("The application's own CPU, µs/s", usage.load_ms_per_s * per_application);
+    }
     Ok(())
 }

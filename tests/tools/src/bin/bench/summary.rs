@@ -22,12 +22,22 @@ const P99: Field = Row::p99_ms;
 const KUBERNETES: &str = "modelled Kubernetes, 5,000 nodes";
 const FLEET: &str = "fleet";
 const DEPLOYED: &str = "deployed";
+const ETCD_TOOL: &str = "etcd-tool";
 const SOURCES: &[Source] = &[
     ("Fleet on etcd's client: CPU", FLEET, "1,000 applications on etcd's client: CPU, ms/s", None),
     ("Fleet on etcd's client: memory", FLEET, "1,000 applications on etcd's client: memory, MB", None),
     ("Deployed: CPU per put", DEPLOYED, "secured: put 256 B, 64 clients, to all members", Some(CPU)),
     ("Deployed: CPU per get", DEPLOYED, "secured: get, 64 clients, to all members", Some(CPU)),
     ("Deployed: CPU per mutex handover", DEPLOYED, "secured: mutex handover, 16 contenders", Some(CPU)),
+    ("etcd's tool: CPU per get", ETCD_TOOL, "one port, `--conns=8`: CPU per get, µs", None),
+    (
+        "etcd's tool, separate HTTP port: CPU per get",
+        ETCD_TOOL,
+        "separate HTTP port, `--conns=8`: CPU per get, µs",
+        None,
+    ),
+    ("Zones: median put to the leader", "zones", "2 ms apart, 2000 puts per second to the leader: p50, ms", None),
+    ("Zones: median put to a follower", "zones", "2 ms apart, 2000 puts per second to a follower: p50, ms", None),
     ("Memory of three empty members", "memory", "plain: empty, MiB", None),
     ("Memory after 50,000 puts", "memory", "plain: peak after 50,000 puts, MiB", None),
     ("Memory after 300,000 overwrites", "memory", memory::OVERWRITES, None),
@@ -51,7 +61,7 @@ struct Line {
     ratio: f64,
 }
 
-/// Conclave's costs relative to etcd's: the fleet, the deployed shape and then the rest, each from the lowest to the highest.
+/// Conclave's costs relative to etcd's: the fleet, the deployed shape, etcd's tool and the rest, each in ascending order.
 pub(super) struct Summary(Vec<Line>);
 
 /// Fails unless a section that was just measured has all rows that the summary takes from it.
@@ -77,12 +87,15 @@ impl Summary {
             lines.push(Line { label, section, ratio: Ratio::of(&values).median });
         }
         lines.sort_by(|left, right| left.ratio.total_cmp(&right.ratio));
-        lines.sort_by_key(|line| (line.section != FLEET, line.section != DEPLOYED));
+        lines.sort_by_key(|line| (line.section != FLEET, line.section != DEPLOYED, line.section != ETCD_TOOL));
         Self(lines)
     }
 
     pub(super) fn table(&self) -> String {
-        let link = |line: &Line| format!("[{}](internals/measurements.md#{})", line.label, line.section);
+        let link = |line: &Line| {
+            let heading = if line.section == ETCD_TOOL { "with-etcds-own-tool" } else { line.section };
+            format!("[{}](internals/measurements.md#{heading})", line.label)
+        };
         let rows = self.0.iter().map(|line| vec![link(line), hundredths(line.ratio)]);
         table(&["Lower is better", "Conclave ÷ etcd"], rows)
     }

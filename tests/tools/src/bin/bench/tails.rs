@@ -47,7 +47,7 @@ fn lone_puts(plan: &Plan) -> Result<[Vec<Sample>; 2]> {
     let flags = [flags_of(0)?, flags_of(1)?];
 
     let mut samples = [Vec::new(), Vec::new()];
-    for _ in 0..2 * plan.rounds {
+    for _ in 0..plan.rounds {
         let sample =
             |side: usize| generate(&flags[side], Load { clients: 3, ..PUT }, Some(LONE_PUT_RATE), 5 * plan.seconds);
         let (pair, ()) = in_parallel(0..2, sample, || ())?;

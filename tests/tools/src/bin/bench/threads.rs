@@ -15,7 +15,7 @@ use super::{
     LARGE_QUOTA, Plan,
     collection::{Collection, concurrently, json_like_text, put, put_op},
     cpu,
-    page::{Page, interleaved},
+    page::{Page, each, interleaved},
 };
 
 const LARGE: Collection = Collection { name: "nodes", keys: 200_000, value_bytes: 500, versions: 1 };
@@ -51,7 +51,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
 
     let mut page = Page::default();
     for (index, name) in THREADS.into_iter().enumerate() {
-        let values = samples.each_ref().map(|side| side.iter().map(|sample| sample[index]).collect());
+        let values = each(&samples, |sample| sample[index]);
         page.measurement_with_goal(&format!("`{name}`: CPU, µs"), (name == "apply").then_some(1.5), values);
     }
     Ok(page)

@@ -55,7 +55,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
         // After the loads above, the faster server would have more log to replay.
         let mut clusters = [start(Kind::Conclave)?, start(Kind::Etcd)?];
         let kill = |side: usize| runtime.block_on(failover::write_gap(&mut clusters[side]));
-        page.measurement(GAP, interleaved(2 * plan.rounds, kill)?);
+        page.measurement(GAP, interleaved(plan.rounds, kill)?);
     }
     Ok(page)
 }
