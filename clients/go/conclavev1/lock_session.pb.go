@@ -434,7 +434,10 @@ type AcquireLock struct {
 	// Use it once per session and name, and without `shared` or `no_wait`.
 	EtcdKey bool `protobuf:"varint,8,opt,name=etcd_key,json=etcdKey,proto3" json:"etcd_key,omitempty"`
 	// The client follows a LeaveRequest for this acquisition. It has no effect with `permits`, `shared` or `no_wait`.
-	CanHandOver   bool `protobuf:"varint,9,opt,name=can_hand_over,json=canHandOver,proto3" json:"can_hand_over,omitempty"`
+	CanHandOver bool `protobuf:"varint,9,opt,name=can_hand_over,json=canHandOver,proto3" json:"can_hand_over,omitempty"`
+	// A release to handle first, so that both share one commit. It is for clients that cannot send two messages in one write.
+	// Send the ReleaseLock by itself afterwards, because members before 0.8.0 and a resumption ignore this.
+	Release       *ReleaseLock `protobuf:"bytes,10,opt,name=release,proto3" json:"release,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -530,6 +533,13 @@ func (x *AcquireLock) GetCanHandOver() bool {
 		return x.CanHandOver
 	}
 	return false
+}
+
+func (x *AcquireLock) GetRelease() *ReleaseLock {
+	if x != nil {
+		return x.Release
+	}
+	return nil
 }
 
 // Releases a lock, or cancels the wait for it.
@@ -862,7 +872,7 @@ const file_conclave_v1_lock_session_proto_rawDesc = "" +
 	"\rClientProcess\x12\x12\n" +
 	"\x04host\x18\x01 \x01(\tR\x04host\x12\x10\n" +
 	"\x03pid\x18\x02 \x01(\rR\x03pid\x12\x18\n" +
-	"\aprogram\x18\x03 \x01(\tR\aprogram\"\xfd\x01\n" +
+	"\aprogram\x18\x03 \x01(\tR\aprogram\"\xb1\x02\n" +
 	"\vAcquireLock\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\fR\x04name\x12\x14\n" +
@@ -872,7 +882,9 @@ const file_conclave_v1_lock_session_proto_rawDesc = "" +
 	"\ano_wait\x18\x06 \x01(\bR\x06noWait\x12*\n" +
 	"\x04last\x18\a \x01(\v2\x16.conclave.v1.LockEventR\x04last\x12\x19\n" +
 	"\betcd_key\x18\b \x01(\bR\aetcdKey\x12\"\n" +
-	"\rcan_hand_over\x18\t \x01(\bR\vcanHandOver\"H\n" +
+	"\rcan_hand_over\x18\t \x01(\bR\vcanHandOver\x122\n" +
+	"\arelease\x18\n" +
+	" \x01(\v2\x18.conclave.v1.ReleaseLockR\arelease\"H\n" +
 	"\vReleaseLock\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12)\n" +
 	"\x10writes_completed\x18\x02 \x01(\bR\x0fwritesCompleted\"\x9a\x02\n" +
@@ -948,18 +960,19 @@ var file_conclave_v1_lock_session_proto_depIdxs = []int32{
 	12, // 6: conclave.v1.StartSession.open:type_name -> conclave.v1.Open
 	4,  // 7: conclave.v1.StartSession.process:type_name -> conclave.v1.ClientProcess
 	9,  // 8: conclave.v1.AcquireLock.last:type_name -> conclave.v1.LockEvent
-	9,  // 9: conclave.v1.LockSessionResponse.events:type_name -> conclave.v1.LockEvent
-	13, // 10: conclave.v1.LockSessionResponse.status:type_name -> conclave.v1.HoldResponse
-	8,  // 11: conclave.v1.LockSessionResponse.leave:type_name -> conclave.v1.LeaveRequest
-	0,  // 12: conclave.v1.LeaveRequest.state:type_name -> conclave.v1.LockEvent.State
-	0,  // 13: conclave.v1.LockEvent.state:type_name -> conclave.v1.LockEvent.State
-	1,  // 14: conclave.v1.LockSession.Run:input_type -> conclave.v1.LockSessionRequest
-	7,  // 15: conclave.v1.LockSession.Run:output_type -> conclave.v1.LockSessionResponse
-	15, // [15:16] is the sub-list for method output_type
-	14, // [14:15] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	6,  // 9: conclave.v1.AcquireLock.release:type_name -> conclave.v1.ReleaseLock
+	9,  // 10: conclave.v1.LockSessionResponse.events:type_name -> conclave.v1.LockEvent
+	13, // 11: conclave.v1.LockSessionResponse.status:type_name -> conclave.v1.HoldResponse
+	8,  // 12: conclave.v1.LockSessionResponse.leave:type_name -> conclave.v1.LeaveRequest
+	0,  // 13: conclave.v1.LeaveRequest.state:type_name -> conclave.v1.LockEvent.State
+	0,  // 14: conclave.v1.LockEvent.state:type_name -> conclave.v1.LockEvent.State
+	1,  // 15: conclave.v1.LockSession.Run:input_type -> conclave.v1.LockSessionRequest
+	7,  // 16: conclave.v1.LockSession.Run:output_type -> conclave.v1.LockSessionResponse
+	16, // [16:17] is the sub-list for method output_type
+	15, // [15:16] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_conclave_v1_lock_session_proto_init() }

@@ -17,6 +17,29 @@ from .v1.session_pb2 import HoldResponse
 Handler = Callable[["Stream", LockSessionResponse], None]
 
 
+def _paired(requests: SimpleQueue[LockSessionRequest | None]) -> Iterator[LockSessionRequest]:
+    """Yield the requests up to None. An acquisition that is already queued behind a release carries that release.
+
+    gRPC writes each message by itself, so the member would otherwise begin the release's commit without the other.
+    """
+    request = requests.get()
+    while request is not None:
+        if not request.HasField("release") or requests.empty():
+            yield request
+            request = requests.get()
+            continue
+
+        release, request = request, requests.get()
+        # An older member sees only the repeated release, which must still precede an acquisition with `no_wait`.
+        if request is not None and request.HasField("acquire") and not request.acquire.no_wait:
+            request.acquire.release.CopyFrom(release.release)
+            yield request
+            yield release
+            request = requests.get()
+        else:
+            yield release
+
+
 class Stream:
     """A call of LockSession/Run.
 
@@ -65,7 +88,7 @@ class Stream:
 
     def _outgoing(self) -> Iterator[LockSessionRequest]:
         # gRPC's sending thread runs this, so the wait for that thread is not deducted from the promise.
-        while (request := self._requests.get()) is not None:
+        for request in _paired(self._requests):
             if request.HasField("beat") or request.HasField("start"):
                 self.asked_at = _clock.now()
             yield request

@@ -55,7 +55,7 @@ class ClientProcess(_message.Message):
     def __init__(self, host: _Optional[str] = ..., pid: _Optional[int] = ..., program: _Optional[str] = ...) -> None: ...
 
 class AcquireLock(_message.Message):
-    __slots__ = ("id", "name", "value", "permits", "shared", "no_wait", "last", "etcd_key", "can_hand_over")
+    __slots__ = ("id", "name", "value", "permits", "shared", "no_wait", "last", "etcd_key", "can_hand_over", "release")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -65,6 +65,7 @@ class AcquireLock(_message.Message):
     LAST_FIELD_NUMBER: _ClassVar[int]
     ETCD_KEY_FIELD_NUMBER: _ClassVar[int]
     CAN_HAND_OVER_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
     id: int
     name: bytes
     value: bytes
@@ -74,7 +75,8 @@ class AcquireLock(_message.Message):
     last: LockEvent
     etcd_key: bool
     can_hand_over: bool
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., value: _Optional[bytes] = ..., permits: _Optional[int] = ..., shared: _Optional[bool] = ..., no_wait: _Optional[bool] = ..., last: _Optional[_Union[LockEvent, _Mapping]] = ..., etcd_key: _Optional[bool] = ..., can_hand_over: _Optional[bool] = ...) -> None: ...
+    release: ReleaseLock
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[bytes] = ..., value: _Optional[bytes] = ..., permits: _Optional[int] = ..., shared: _Optional[bool] = ..., no_wait: _Optional[bool] = ..., last: _Optional[_Union[LockEvent, _Mapping]] = ..., etcd_key: _Optional[bool] = ..., can_hand_over: _Optional[bool] = ..., release: _Optional[_Union[ReleaseLock, _Mapping]] = ...) -> None: ...
 
 class ReleaseLock(_message.Message):
     __slots__ = ("id", "writes_completed")

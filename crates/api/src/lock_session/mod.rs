@@ -210,7 +210,14 @@ async fn handle(
             }
             Some(LockSessionResponse { others_safe_ms: session.share_heartbeat(&others), ..with_status(status) })
         }
-        Request::Acquire(acquire) => locks.table(api, session)?.acquire(acquire)?.map(with_event),
+        Request::Acquire(mut acquire) => {
+            let table = locks.table(api, session)?;
+            if let Some(release) = acquire.release.take() {
+                // An immediate confirmation can be dropped, because the client repeats the release.
+                table.release(release)?;
+            }
+            table.acquire(acquire)?.map(with_event)
+        }
         Request::Release(release) => locks.table(api, session)?.release(release)?.map(with_event),
         Request::Close(close) => Some(with_status(Box::pin(session.close(close.reason)).await?)),
         Request::Start(_) => return Err(OUT_OF_ORDER),

@@ -177,3 +177,22 @@ async fn misuse_is_rejected() -> Result<()> {
     let mut other_session = Stream::open(&server, vec![start_request(0, 1, 1), resumed("a", &held)]).await?;
     other_session.expect(1, State::Lost).await.map(drop)
 }
+
+#[tokio::test]
+async fn an_acquisition_carries_a_release_that_the_client_then_repeats() -> Result<()> {
+    let (server, client) = start(&[]).await?;
+    let (mut stream, _) = Stream::of_new_session(&server).await?;
+    stream.acquire(lock(1, "a"), State::Held).await?;
+
+    let carried = Some(ReleaseLock { id: 1, writes_completed: false });
+    stream.send(Request::Acquire(AcquireLock { release: carried, ..lock(2, "a") }))?;
+    let mut events = Vec::new();
+    while !events.contains(&(1, State::Released)) || !events.contains(&(2, State::Held)) {
+        events.extend(stream.next().await?.events.iter().map(|event| (event.id, event.state())));
+    }
+
+    stream.send(release(1))?;
+    stream.expect(1, State::Released).await?;
+    ensure!(client.leader("team/a").await?.is_some(), "the repeated release ended the second acquisition");
+    Ok(())
+}
