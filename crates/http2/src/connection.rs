@@ -15,7 +15,7 @@ use http::{HeaderMap, Method, Request, StatusCode};
 use crate::{
     Incoming, Limits, body,
     error::{Code, Result, require},
-    frame::{MAX_U31, kind, setting},
+    frame::{MAX_U31, PING_PAYLOAD_BYTES, flag, kind, setting},
     output::Output,
     request::{Fields, Rejection},
     stream::{Progress, RecvHalf, ResponseFuture, Stream},
@@ -42,6 +42,8 @@ pub(crate) struct Connection<F, R: ResponseFuture> {
     /// The highest stream reset locally. Frames for closed streams up to it may have been in flight, and are ignored.
     highest_reset: u32,
     shutdown: Shutdown,
+    /// The payload of the client's latest ping, until the driver has it acknowledged.
+    pub(crate) unanswered_ping: Option<[u8; PING_PAYLOAD_BYTES]>,
     /// Streams reset for an error of the client, in the current period.
     error_resets: usize,
     /// Calls that the client cancelled before their first poll. The count restarts with each period, and whenever both
@@ -88,6 +90,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
             highest_opened: 0,
             highest_reset: 0,
             shutdown: Shutdown::NotStarted,
+            unanswered_ping: None,
             error_resets: 0,
             pending_resets: 0,
         }
@@ -269,6 +272,18 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
         self.out.frame(kind::PING, NO_FLAGS, WHOLE_CONNECTION, SHUTDOWN_PING);
     }
 
+    /// Handles a ping. Only the latest one waits for [`Self::answer_ping`].
+    pub(crate) fn ping(&mut self, payload: &[u8]) {
+        self.answer_ping();
+        self.unanswered_ping = payload.first_chunk().copied();
+    }
+
+    pub(crate) fn answer_ping(&mut self) {
+        if let Some(payload) = self.unanswered_ping.take() {
+            self.out.frame(kind::PING, flag::ACK, WHOLE_CONNECTION, &payload);
+        }
+    }
+
     /// Handles the acknowledgement of a ping.
     pub(crate) fn pong(&mut self, payload: &[u8]) {
         if self.shutdown == Shutdown::Announced && payload == SHUTDOWN_PING {
@@ -283,6 +298,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Connection<F, R> {
 
     /// Drops all calls and returns the unwritten output, with a GOAWAY if `reason` is set.
     pub(crate) fn end(mut self, reason: Option<(Code, &str)>) -> Output {
+        self.answer_ping();
         if let Some((code, text)) = reason {
             let last_accepted = match self.shutdown {
                 Shutdown::Draining(last) => last,

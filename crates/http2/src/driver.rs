@@ -24,7 +24,7 @@ use crate::{
     Incoming, Limits,
     connection::Connection,
     error::{Code, Error, Result, require},
-    frame::kind,
+    frame::{MAX_PAYLOAD, kind},
     receive::Receiver,
     stream::{ResponseFuture, Stream},
 };
@@ -38,6 +38,12 @@ const TIME_BEFORE_YIELD: Duration = Duration::from_millis(2);
 /// Maximum time that a PING acknowledgement (a *pong*) waits to share a write with a pending response. gRPC clients
 /// ping after nearly every response to measure the link, and writes dominate a call's cost.
 const MAX_PONG_DELAY: Duration = Duration::from_millis(10);
+
+/// A client that keeps pinging gets one pong in this time. gRPC clients send no ping while one is unanswered, so this
+/// saves a busy connection most of the reads and writes that would carry only a ping or a pong.
+const PONG_INTERVAL: Duration = Duration::from_millis(25);
+/// How many intervals a connection can save up. Keepalives and short runs of calls then need no timer.
+const SAVED_PONGS: u32 = 8;
 
 /// Time allowed for the client to read the final output and close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -80,6 +86,8 @@ where
         pinged_at: None,
         keepalive_timer: Timer::stopped(),
         pong_timer: Timer::stopped(),
+        next_pong: earliest_next_pong(last_received),
+        next_pong_timer: Timer::stopped(),
     };
     let shutdown = pin!(shutdown);
     let mut shutdown = Some(shutdown);
@@ -136,6 +144,13 @@ struct ConnectionDriver<S, F, R: ResponseFuture> {
     pinged_at: Option<Instant>,
     keepalive_timer: Timer,
     pong_timer: Timer,
+    /// When [`PONG_INTERVAL`] allows the next pong. It lies in the past while the connection has some saved up.
+    next_pong: Instant,
+    next_pong_timer: Timer,
+}
+
+fn earliest_next_pong(now: Instant) -> Instant {
+    now.checked_sub(SAVED_PONGS * PONG_INTERVAL).unwrap_or(now)
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: ResponseFuture> ConnectionDriver<S, F, R> {
@@ -153,6 +168,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
         self.keep_alive(cx)?;
 
         let is_turn_over = self.poll_streams();
+        self.answer_ping(cx);
         let was_backed_up = self.receiver.connection.out.is_backed_up();
         let is_all_written = self.poll_write_all(cx)?.is_ready();
         let connection = &self.receiver.connection;
@@ -216,6 +232,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin, F: Fn(Request<Incoming>) -> R, R: Respon
             cx.waker().wake_by_ref();
             Poll::Pending
         })
+    }
+
+    /// Adds a pong to the output, if one is owed and [`PONG_INTERVAL`] allows it.
+    fn answer_ping(&mut self, cx: &mut Context<'_>) {
+        let connection = &mut self.receiver.connection;
+        if connection.unanswered_ping.is_none() {
+            return;
+        }
+        // A client enlarges its windows only when it gets a pong, and large responses may be waiting for that.
+        if connection.out.unwritten().len() < MAX_PAYLOAD {
+            let now = Instant::now();
+            if now < self.next_pong && self.next_pong_timer.poll(cx, self.next_pong).is_pending() {
+                return;
+            }
+            self.next_pong = self.next_pong.max(earliest_next_pong(now)) + PONG_INTERVAL;
+        }
+        self.next_pong_timer = Timer::stopped();
+        connection.answer_ping();
     }
 
     /// Ready when all output is written and flushed.

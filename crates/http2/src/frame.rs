@@ -7,6 +7,7 @@ pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Size of a frame header in bytes.
 pub(crate) const HEAD_BYTES: usize = 9;
+pub(crate) const PING_PAYLOAD_BYTES: usize = 8;
 /// The payload size that all peers must accept, and this server's limit in both directions.
 pub(crate) const MAX_PAYLOAD: usize = 16_384;
 /// Stream identifiers and windows have 31 bits.
@@ -78,7 +79,7 @@ impl Head {
             kind::SETTINGS if self.has(flag::ACK) => (!has_stream, length == 0),
             kind::SETTINGS => (!has_stream, length.is_multiple_of(6)),
             kind::PUSH_PROMISE => (false, true),
-            kind::PING => (!has_stream, length == 8),
+            kind::PING => (!has_stream, length == PING_PAYLOAD_BYTES),
             kind::GOAWAY => (!has_stream, length >= 8),
             kind::WINDOW_UPDATE => (true, length == 4),
             _ => (true, true),

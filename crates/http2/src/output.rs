@@ -12,7 +12,7 @@ use http::{HeaderMap, StatusCode};
 
 use crate::{
     error::Code,
-    frame::{HEAD_BYTES, Head, MAX_PAYLOAD, flag, kind},
+    frame::{HEAD_BYTES, Head, MAX_PAYLOAD, PING_PAYLOAD_BYTES, flag, kind},
     hpack::Encoder,
     window,
 };
@@ -27,7 +27,6 @@ const RETAINED_BYTES: usize = 4 << 10;
 /// When body data would take the output past this size, the output moves to a large buffer.
 const ENLARGE_ABOVE_BYTES: usize = 2 * RETAINED_BYTES;
 
-const PING_PAYLOAD_BYTES: usize = 8;
 const MAX_SPARE_BUFFERS: usize = 16;
 
 /// The pool of empty buffers of [`BACKPRESSURE_BYTES`]. If they were freed instead, the allocator would cache the

@@ -105,7 +105,7 @@ impl<F: Fn(Request<Incoming>) -> R, R: ResponseFuture> Receiver<F, R> {
             kind::RST_STREAM => connection.cancel(head.stream)?,
             kind::SETTINGS if !head.has(flag::ACK) => self.handle_settings(payload)?,
             kind::PING if head.has(flag::ACK) => connection.pong(payload),
-            kind::PING => connection.out.frame(kind::PING, flag::ACK, 0, payload),
+            kind::PING => connection.ping(payload),
             kind::WINDOW_UPDATE => connection.grant(head.stream, frame::read_u31(payload))?,
             // Ignore GOAWAY (the client will close the connection) and unknown frame types (RFC 9113, 5.5).
             _ => {}

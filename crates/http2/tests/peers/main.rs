@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod h2spec;
+mod pings;
 mod random;
 mod shutdown;
 mod turns;
