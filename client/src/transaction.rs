@@ -76,7 +76,7 @@ impl Txn {
         self
     }
 
-    /// Runs the transaction at most once.
+    /// Runs the transaction at most once. As in etcd, one without any operation may compare stale data, so add a [`Get`].
     ///
     /// # Errors
     /// As [`Client::put`]. A transaction that both writes and returns values is not repeated when its response is lost, because the

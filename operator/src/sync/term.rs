@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use conclave_client::{Client, Error, Leader, RequestOp};
+use conclave_client::{Client, Error, Get, Leader, RequestOp};
 use tokio::{
     sync::{Semaphore, watch},
     task::JoinSet,
@@ -115,7 +115,10 @@ impl Term {
 
     /// Asks Conclave whether this process still leads. The news that its key was deleted may still be on its way.
     pub(super) async fn confirm_leadership(&self) -> Result<(), Error> {
-        let outcome = self.conclave.transaction().when(self.leader.guard().fence()).commit().await?;
+        let guard = self.leader.guard();
+        // The read makes the comparison linearizable.
+        let outcome =
+            self.conclave.transaction().when(guard.fence()).then(Get::key(guard.key().clone())).commit().await?;
         if outcome.succeeded { Ok(()) } else { Err(Error::Fenced) }
     }
 
