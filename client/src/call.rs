@@ -120,8 +120,9 @@ impl Client {
         self.call_noting_retry(path, repeat, message, until, None, &mut false).await
     }
 
-    /// Makes a unary call with retries. Sets `retried` if it sends the request again. The caller must then assume
-    /// that an earlier attempt was applied, or still will be. `end_reason` says why the request deletes keys.
+    /// Makes a unary call with retries. Sets `retried` if it sends the request again while an attempt's outcome is
+    /// unknown. The caller must then assume that this attempt was applied, or still will be. `end_reason` says why the
+    /// request deletes keys.
     pub(crate) async fn call_noting_retry<T: Message + 'static, R: Message + Default + 'static>(
         &self,
         path: &'static str,
@@ -177,10 +178,13 @@ impl Client {
                     self.switch_member(&link, &status);
                     return Err(Error::Unknown(status.message().to_owned()));
                 }
-                AttemptOutcome::Lost | AttemptOutcome::NotDone => self.switch_member(&link, &status),
+                AttemptOutcome::Lost => {
+                    *retried = true;
+                    self.switch_member(&link, &status);
+                }
+                AttemptOutcome::NotDone => self.switch_member(&link, &status),
             }
 
-            *retried = true;
             // The next member may have restarted, and so forgotten even the new token.
             has_renewed_token = false;
             if timeout_at(until, tokio::time::sleep(pause)).await.is_err() {
