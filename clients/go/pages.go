@@ -15,7 +15,9 @@ const (
 	minPageKeys = 250
 	maxPageKeys = 5000
 	pageBytes   = 1 << 20
-	maxListings = 5
+	// Larger pages need a bulk connection, which is worth its handshake only for more keys than this.
+	smallListingKeys = 2500
+	maxListings      = 5
 )
 
 // list reads the range in pages, and starts again if their revision is compacted meanwhile.
@@ -48,7 +50,10 @@ func (r keyRange) readPages(ctx context.Context) (listed []*mvccpb.KeyValue, rev
 		if !page.More {
 			return listed, revision, nil
 		}
-		from, limit = string(listed[len(listed)-1].Key)+"\x00", nextLimit(page.Kvs)
+		from = string(listed[len(listed)-1].Key) + "\x00"
+		if cap(listed) > smallListingKeys {
+			limit = nextLimit(page.Kvs)
+		}
 	}
 }
 

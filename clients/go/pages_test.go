@@ -42,9 +42,10 @@ func TestPagesGrowAsFarAsTheirBytesAllow(t *testing.T) {
 		fails                      bool
 	}{
 		"small values":          {15_000, 64, 15_000, []int64{250, 500, 1000, 2000, 4000, 5000, 5000}, false},
-		"medium values":         {1500, 2 << 10, 1500, []int64{250, 500, 512, 512}, false},
-		"large values":          {600, 64 << 10, 600, []int64{250, 250, 250}, false},
-		"a refused larger page": {1200, 64, 300, []int64{250, 500, 250, 500, 250, 500, 250, 500}, false},
+		"medium values":         {2700, 2 << 10, 2700, []int64{250, 500, 512, 512, 512, 512}, false},
+		"large values":          {2750, 64 << 10, 2750, slices.Repeat([]int64{250}, 11), false},
+		"few keys":              {1000, 64, 1000, []int64{250, 250, 250, 250}, false},
+		"a refused larger page": {2700, 64, 300, slices.Repeat([]int64{250, 500}, 10), false},
 		"a refused first page":  {300, 64, 100, []int64{250}, true},
 	} {
 		member := &pagedKeys{maxKeys: c.maxKeys}
