@@ -15,7 +15,7 @@
 //!    on, [`startup::starting`] responds to health probes.
 //! 2. Convert or open the data directory. A joining member gets its identity from the cluster.
 //! 3. Connect to the other members. A first start needs their approval.
-//! 4. Start the node and one runtime per core with its services, then accept connections.
+//! 4. Start the node and each `api` thread's runtime with its services, then accept connections.
 //!
 //! Shutdown stops accepting, ends streams, lets active calls finish, stops the node and flushes its state, and closes
 //! peer connections last.
