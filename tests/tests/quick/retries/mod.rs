@@ -8,6 +8,7 @@
 mod duplicates;
 mod locks;
 mod proxy;
+mod refusals;
 mod values;
 mod work;
 
