@@ -43,7 +43,7 @@ pub(super) fn run(plan: &Plan) -> Result<Page> {
 
             let (args, requests) = (format!("{command} --conns={connections}"), REQUESTS / plan.shrink);
             // This is a warm-up.
-            interleaved(1, |side| cpu_us_per_request(&clusters[side], &args, requests / 10))?;
+            interleaved(1, |side| cpu_us(&clusters[side], &args, requests / 10))?;
             let costs = interleaved(plan.rounds, |side| cpu_us_per_request(&clusters[side], &args, requests))?;
             page.measurement_with_goal(&name, goal, costs);
         }
@@ -68,11 +68,19 @@ async fn start(kind: Kind, has_http_port: bool) -> Result<Cluster> {
     Ok(cluster)
 }
 
+/// Subtracts a short run, because the TLS handshakes of many connections cost as much as thousands of gets.
 fn cpu_us_per_request(cluster: &Cluster, args: &str, requests: u32) -> Result<f64> {
+    let few = requests / 25;
+    let short_us = cpu_us(cluster, args, few)?;
+    Ok((cpu_us(cluster, args, requests)? - short_us) / f64::from(requests - few))
+}
+
+/// Returns the members' CPU time during one run of the tool.
+fn cpu_us(cluster: &Cluster, args: &str, requests: u32) -> Result<f64> {
     let members = Target::all(cluster);
     let before_us = members.cpu_us()?;
     report(&members.endpoints, &certificate_flags(cluster), &format!("{args} --total={requests}"))?;
-    Ok((members.cpu_us()? - before_us) / f64::from(requests))
+    Ok(members.cpu_us()? - before_us)
 }
 
 /// Runs the tool and returns its report.
