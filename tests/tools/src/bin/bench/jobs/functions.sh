@@ -87,7 +87,7 @@ take_turns() { for _ in $(seq "$1"); do "$CTL" lock past -- true; done; }
 
 # A candidate exits with 75 when it has handed over, and then queues again. Its program ends with this script.
 stand_by() { while "$CTL" lock leader -- tail --pid=$$ -f /dev/null || (($? == 75)); do :; done; }
-has_standbys() { (($("$CTL" locks leader | grep -c ^waits) == 2)); }
+has_standbys() { (($("$CTL" locks leader | grep -cw waits) == 2)); }
 
 # Creates the file `holding` once it holds all locks.
 hold_znode_locks() {
