@@ -227,6 +227,12 @@ fn is_member_down(status: &Status) -> bool {
     is_transport_failure(status) || server_code(status) == Code::Unavailable
 }
 
+/// Whether the member refused the handshake. With TLS 1.3, that fails the first request and not the dial. HTTP/2 keeps
+/// only the error's text.
+fn is_tls_alert(text: &str) -> bool {
+    text.contains("received fatal alert")
+}
+
 /// Describes the failure by its innermost cause.
 fn transport_failure_text(status: &Status) -> String {
     let mut text = status.message().to_owned();
@@ -277,6 +283,8 @@ impl Client {
     /// - If the member or the connection failed, the client moves to the next endpoint. It resends only with
     ///   `Repeat::Yes`, because the request may have been applied.
     /// - Any other error is returned.
+    ///
+    /// If the last attempt gets no response, an earlier TLS alert is returned instead, because it names the cause.
     pub(crate) async fn call<T, R>(
         &mut self,
         repeat: Repeat,
@@ -296,16 +304,20 @@ impl Client {
         let deadline = self.look_up(deadline).await;
         let mut attempt = 0;
         let mut has_renewed_token = false;
-        loop {
+        let mut alert = None;
+        let fault = loop {
             attempt += 1;
-            let channel = self.connected(deadline).await?;
+            let channel = match self.connected(deadline).await {
+                Ok(channel) => channel,
+                Err(fault) => break fault,
+            };
             let request = self.request(message.clone(), deadline);
             let response = send(channel, request);
             let response =
                 async { if repeat == Repeat::Yes { self.with_failover(response).await } else { response.await } };
             let Some(reply) = deadline.limit(response).await else {
                 self.disconnect();
-                return Err(Fault::Deadline { connect_error: None });
+                break Fault::Deadline { connect_error: None };
             };
             let status = match reply {
                 Ok(response) => return Ok(response.into_inner()),
@@ -316,7 +328,7 @@ impl Client {
             self.debug(|| format!("{endpoint}: attempt {attempt}: {}", status_text(&status)));
             // The request carries the deadline too, so gRPC may report the timeout before `limit` does.
             if deadline.has_expired() && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled) {
-                return Err(Fault::Deadline { connect_error: None });
+                break Fault::Deadline { connect_error: None };
             }
             // The token is stale. Dropping the token and the connection makes `connected` log in again. If the new token
             // is rejected too, another login would not help, so the error is returned below.
@@ -334,9 +346,18 @@ impl Client {
             }
             let should_retry = repeat == Repeat::Yes && is_member_down(&status);
             if !should_retry || attempt >= MAX_ATTEMPTS || deadline.has_expired() {
-                return Err(Fault::Status(status));
+                break Fault::Status(status);
+            }
+            if is_tls_alert(&status_text(&status)) {
+                alert = Some(status);
             }
             tokio::time::sleep(RESEND_PAUSE).await;
+        };
+
+        match (&fault, alert) {
+            (Fault::Deadline { .. }, Some(alert)) => Err(Fault::Status(alert)),
+            (Fault::Status(last), Some(alert)) if is_transport_failure(last) => Err(Fault::Status(alert)),
+            _ => Err(fault),
         }
     }
 

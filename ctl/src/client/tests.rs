@@ -1,5 +1,10 @@
 //! Tests against fake servers on plain sockets.
 
+use std::{
+    future::pending,
+    iter::{once, repeat_n},
+};
+
 use clap::FromArgMatches;
 use conclave_wire::etcdserverpb as pb;
 use tokio::{
@@ -100,6 +105,26 @@ async fn a_write_is_not_repeated() {
             })
             .await;
         assert_eq!((sent, response.is_ok()), (times, repeat == Repeat::Yes));
+    }
+}
+
+#[tokio::test]
+async fn a_later_reset_or_timeout_does_not_hide_a_tls_alert() {
+    const ALERT: &str = "received fatal alert: CertificateRequired";
+    // The first case ends at the deadline, and the second after the last attempt.
+    for (resets, limit) in [(0, Duration::from_millis(200)), (usize::MAX, Duration::from_secs(50))] {
+        let mut client = client(&format!("--endpoints={}", silent().await));
+        // Connecting first lets the first attempt happen however slow the machine is.
+        client.connected(Deadline::NEVER).await.unwrap();
+        let mut errors = once(ALERT).chain(repeat_n("connection reset", resets));
+        let fault = client
+            .call(Repeat::Yes, Deadline::after(limit), pb::RangeRequest::default(), async |_, _| {
+                let Some(text) = errors.next() else { return pending().await };
+                Err::<tonic::Response<pb::RangeResponse>, _>(Status::from_error(text.into()))
+            })
+            .await
+            .unwrap_err();
+        assert!(fault.text().ends_with(ALERT), "{fault:?}");
     }
 }
 
