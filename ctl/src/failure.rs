@@ -204,7 +204,8 @@ const HINTS: &[(Kind, &str)] = &[
     (Kind::AuthFailed, "Check --user and --password; names and passwords are case-sensitive."),
     (
         Kind::PermissionDenied,
-        "An administrator can grant access with `conclavectl role grant-permission ROLE readwrite KEY`.",
+        "An administrator can grant access with `conclavectl role grant-permission ROLE readwrite KEY`. For a lock or \
+         service, replace KEY with `--prefix NAME/`.",
     ),
     (Kind::LearnerNotReady, "It is still catching up: try again in a moment."),
     (Kind::MemberNotEnoughStarted, "Start the member that was added last, or remove it, before changing more."),
