@@ -165,6 +165,16 @@ impl Fault {
         }
     }
 
+    /// Prefers an earlier TLS alert, which names the cause, to a fault without a response.
+    fn or_alert(self, alert: Option<Status>) -> Self {
+        let has_no_response = match &self {
+            Self::Deadline { .. } => true,
+            Self::Status(status) => is_transport_failure(status),
+            Self::Login(_) | Self::Rejected(_) => false,
+        };
+        alert.filter(|_| has_no_response).map_or(self, Self::Status)
+    }
+
     /// Whether the cluster refused the password, or the token that it had just given for it.
     pub(super) fn is_refused_login(&self) -> bool {
         match self {
@@ -283,8 +293,6 @@ impl Client {
     /// - If the member or the connection failed, the client moves to the next endpoint. It resends only with
     ///   `Repeat::Yes`, because the request may have been applied.
     /// - Any other error is returned.
-    ///
-    /// If the last attempt gets no response, an earlier TLS alert is returned instead, because it names the cause.
     pub(crate) async fn call<T, R>(
         &mut self,
         repeat: Repeat,
@@ -295,11 +303,7 @@ impl Client {
     where
         T: Message + Clone,
     {
-        let size = message.encoded_len();
-        if size > self.config.max_send {
-            let status = format!("trying to send message larger than max ({size} vs. {})", self.config.max_send);
-            return Err(Fault::Status(Status::resource_exhausted(status)));
-        }
+        self.check_size(message.encoded_len())?;
 
         let deadline = self.look_up(deadline).await;
         let mut attempt = 0;
@@ -353,12 +357,15 @@ impl Client {
             }
             tokio::time::sleep(RESEND_PAUSE).await;
         };
+        Err(fault.or_alert(alert))
+    }
 
-        match (&fault, alert) {
-            (Fault::Deadline { .. }, Some(alert)) => Err(Fault::Status(alert)),
-            (Fault::Status(last), Some(alert)) if is_transport_failure(last) => Err(Fault::Status(alert)),
-            _ => Err(fault),
+    fn check_size(&self, size: usize) -> Result<(), Fault> {
+        if size > self.config.max_send {
+            let status = format!("trying to send message larger than max ({size} vs. {})", self.config.max_send);
+            return Err(Fault::Status(Status::resource_exhausted(status)));
         }
+        Ok(())
     }
 
     /// Looks up the endpoints' names if there is no connection. That has its own limit, so this postpones `deadline` by
