@@ -49,7 +49,7 @@ pub(super) struct Zones {
 
 impl Default for Zones {
     fn default() -> Self {
-        Self { round_trips_ms: vec![1.0, 2.0], rates: vec![2_000] }
+        Self { round_trips_ms: vec![1.0, 2.0], rates: vec![400, 2_000] }
     }
 }
 
