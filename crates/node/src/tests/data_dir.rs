@@ -77,7 +77,8 @@ fn the_golden_directory_opens_with_its_data() {
         assert_eq!((member.name.as_str(), member.peer_urls.len()), ("golden", 1));
         let alarm = alarm::Alarm { kind: alarm::Kind::NO_SPACE, member: MemberId(5) };
         assert_eq!(alarm::all(&view.view), [alarm]);
-        assert_eq!(version::member(&view.view, member.id).map(|capabilities| capabilities.serves), Some(ETCD));
+        // At some point after its start, the member replaces the stored patch version with its own.
+        assert_eq!(version::member(&view.view, member.id).map(|member| member.serves.minor()), Some(ETCD.minor()));
         // The member accepts writes, and idempotency records have survived.
         let off = Kind::Alarm(Alarm { r#type: 1, member: 5, raised: false });
         handle.propose(off, Bytes::new()).await.unwrap();
