@@ -7,7 +7,7 @@ use h2::{Ping, PingPong, client::SendRequest};
 use http::{Request, Response};
 use tokio::{
     task::spawn_local,
-    time::{Instant, pause, sleep},
+    time::{Instant, advance, pause},
 };
 
 use super::{LIMITS, read_body, run, server};
@@ -46,7 +46,7 @@ fn only_a_long_run_of_pings_is_slowed() {
             let times = round_trips(&mut pings, 20).await;
             assert_eq!(times[..8], [Duration::ZERO; 8]);
             assert!(times[10..].iter().all(|time| time.abs_diff(INTERVAL) <= TIMER_RESOLUTION), "{times:?}");
-            sleep(Duration::from_secs(1)).await;
+            advance(Duration::from_secs(1)).await;
         }
     });
 }
