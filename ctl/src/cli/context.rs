@@ -27,7 +27,12 @@ Examples:
   conclavectl --context=lab status                              use another context once
 
 A context stores --endpoints, --cacert, --cert, --key and --user. Flags and the environment override it. Its credentials
-are sent only to its own endpoints, unless both --context and --endpoints are on the command line.
+are sent only to its own endpoints, unless both --context and --endpoints are on the command line. Its certificate and
+key apply only together, and its password only to its own user. --context= selects no context.
+
+Credentials in ETCDCTL_ variables are ignored, with a warning, if both --context and --endpoints are given, or if a
+context supplies endpoints other than the default. Credentials in CONCLAVECTL_ variables apply in those cases too.
+
 The file is $CONCLAVECTL_CONFIG, or conclavectl/config.toml in $XDG_CONFIG_HOME (~/.config).")]
     Set {
         #[arg(value_name = "NAME")]

@@ -286,8 +286,8 @@ flags! {
     }
     "Start" {
         "config-file" Text, "", Works,
-            "YAML or JSON configuration file. If set, other flags and variables are ignored. A duration without a unit is in \
-             nanoseconds.";
+            "YAML or JSON configuration file. If set, other flags and all variables are ignored, including ETCD_CONFIG_FILE. \
+             A duration without a unit is in nanoseconds.";
         "version" Bool, "false", Works, "Print the version and exit.";
     }
     "Conclave" {

@@ -16,7 +16,8 @@ A plain number means seconds, unless the flag's description names another unit. 
 Lists are comma-separated. `conclave --help=WORD` searches the flags.
 
 Each flag has an environment variable, such as `ETCD_DATA_DIR` for `--data-dir`. Flags of the Conclave group use the prefix `CONCLAVE_`.
-Setting both a flag and its variable is an error.
+Setting both a flag and its variable is an error, and an empty variable means the default. If a flag or key is given twice, the last
+value applies, except that `--feature-gates` and `--oidc-issuer` add up.
 
 `--config-file` reads etcd's YAML or JSON format instead of flags and variables. Keys are flag names, except in the sections
 `client-transport-security`, `peer-transport-security`, `socket-options` and `discovery-config`. An unknown key gives a warning.
