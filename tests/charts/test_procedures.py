@@ -86,7 +86,7 @@ class Procedure(Operated):
 
 class Password(Procedure):
     def test_clients_are_served_while_a_release_gets_its_password(self) -> None:
-        name_user, set_password, remove_user = commands("install.md", "Add a password", "helm")
+        name_user, set_password, remove_user = commands("security-without-operator.md", "Add a password", "helm")
         self.shell(INSTALL)
         self.pods = self.start_members()
         self.restart_members(NAME, 0, 1, 2)

@@ -59,7 +59,7 @@ Helm cannot make a deletion conditional.
 {{- else if or $.Values.fromBitnami (contains "etcd" $application) }}
 {{- $etcdClaims = append $etcdClaims .metadata.name }}
 {{- else if and (not $installed) (regexMatch "zookeeper|consul" $application) }}
-{{- fail (printf "the claim %s comes from a chart for ZooKeeper or Consul, whose files members cannot read. Set another fullnameOverride, and import the data as docs/kubernetes/install.md describes" .metadata.name) }}
+{{- fail (printf "the claim %s comes from a chart for ZooKeeper or Consul, whose files members cannot read. Set another fullnameOverride, and import the data as docs/kubernetes/protocols-without-operator.md describes" .metadata.name) }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,4 +1,5 @@
-//! Follows "Replace ZooKeeper or Consul" in `docs/kubernetes/install.md`, with the chart `tests/lab/curator`.
+//! Follows "Replace ZooKeeper or Consul" in `docs/kubernetes/protocols-without-operator.md`, with the chart
+//! `tests/lab/curator`.
 //!
 //! Its program checks that its locks exclude each other, and that its sessions, election and cache survive.
 
