@@ -1,6 +1,7 @@
 package conclave
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"iter"
@@ -90,7 +91,10 @@ func (s snapshot) transferTime(listing time.Duration) time.Duration {
 }
 
 func compareAge(a, b *mvccpb.KeyValue) int {
-	return cmp.Or(cmp.Compare(a.CreateRevision, b.CreateRevision), slices.Compare(a.Key, b.Key))
+	if a.CreateRevision != b.CreateRevision {
+		return cmp.Compare(a.CreateRevision, b.CreateRevision)
+	}
+	return bytes.Compare(a.Key, b.Key)
 }
 
 // visitor receives a state of a range and the events that led to it, which are nil after a new listing.
