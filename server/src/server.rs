@@ -504,8 +504,9 @@ fn api_threads(config: &Config) -> usize {
     /// Each thread needs its own [`Handle`], and a member supports at most 255. The rest are left for the threads of
     /// the other ports.
     const MAX_THREADS: usize = 192;
-    /// Apply wakes each thread separately, so with one for each of 64 cores, a put would cost twice the CPU time.
-    const MAX_DEFAULT_THREADS: usize = 8;
+    /// More threads sleep more often, and apply wakes each one separately. With eight, a put would cost a third more CPU
+    /// time than with two. With one for each of 64 cores, it would cost twice as much.
+    const MAX_DEFAULT_THREADS: usize = 4;
 
     match config.api_threads {
         0 => thread::available_parallelism().map_or(1, usize::from).min(MAX_DEFAULT_THREADS),

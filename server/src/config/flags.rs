@@ -316,7 +316,7 @@ flags! {
         "auto-disarm-nospace" Bool, "true", Works,
             "Disarm the NOSPACE alarm of the quota once an eighth of the quota has been free for 5 seconds.";
         "max-open-files" Number, "1024", Works, "Maximum number of store files kept open. 0 means no limit.";
-        "api-threads" Number, "0", Works, "Number of threads that serve clients, at most 192. 0 means one per core, up to 8.";
+        "api-threads" Number, "0", Works, "Number of threads that serve clients, at most 192. 0 means one per core, up to 4.";
         "http2" Choice(&["own", "hyper"]), "own", Works,
             "HTTP/2 implementation for clients. hyper has no fast path for key-value calls.";
         "console" Choice(&["", "on", "read-only", "off"]), "", Works,
