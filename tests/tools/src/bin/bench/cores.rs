@@ -18,13 +18,15 @@ use super::{
 const CORES: [u32; 2] = [64, 2];
 const LIBRARY_SOURCE: &str = "tests/tools/src/bin/bench/cores.c";
 const CPU_GOAL: f64 = 1.2;
+/// Two samples of one side often differ by more than the goal allows, so this page takes more of them.
+const SAMPLES_PER_ROUND: u32 = 5;
 
 pub(super) fn run(plan: &Plan) -> Result<Page> {
     let dir = tempfile::tempdir()?;
     let [many, few] = CORES.map(|cores| options_for(cores, dir.path()));
     let options = [many?, few?];
 
-    let samples = interleaved(plan.rounds, |side| {
+    let samples = interleaved(plan.rounds * SAMPLES_PER_ROUND, |side| {
         let server = Server::start(Kind::Conclave, &options[side])?;
         // A thread serves whole connections, so fewer would leave threads asleep.
         let flags = [Target::of(&server).flags_without_disk(), vec![format!("-connections={}", PUT.clients)]].concat();
