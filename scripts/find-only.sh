@@ -4,6 +4,9 @@
 # Go would otherwise download a newer toolchain by itself.
 [ -z "${CONCLAVE_FIND_ONLY:-}" ] || export GOPROXY=off
 
+# pip would skip the packages that it finds on the caller's path, and later callers would then lack them.
+unset PYTHONPATH
+
 # Ends the script if it may not install the named program.
 before_installing() {
   [ -n "${CONCLAVE_FIND_ONLY:-}" ] || return 0
