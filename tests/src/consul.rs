@@ -66,14 +66,16 @@ impl Ports {
         self.wait_until_writable().map(|()| started)
     }
 
-    /// Waits for a leader, the feature level and the catalog.
+    /// Waits for a leader, the feature level and the catalog, in which a new server lists itself a moment later.
     ///
     /// # Errors
     /// Fails on timeout.
     pub fn wait_until_writable(self) -> Result<()> {
         retry_until_ok(|| {
             self.put("catalog/register", r#"{"Node":"ready","Address":"127.0.0.1","Service":{"Service":"ready"}}"#)?;
-            self.put("catalog/deregister", r#"{"Node":"ready"}"#)
+            self.put("catalog/deregister", r#"{"Node":"ready"}"#)?;
+            ensure!(self.get("catalog/service/consul")?[0].is_object(), "no server is listed");
+            Ok(())
         })
     }
 
