@@ -55,10 +55,11 @@ is_allowed() {
 }
 
 # Prints why a suite failed, because a CI service may keep only the end of a long log. That is the first errors of
-# Rust's test harness or, without any, the suite's last lines.
+# Rust's or Python's test harness or, without any, the suite's last lines.
 errors_of() {
   awk '/^---- .* stdout ----$/ { in_failure = 1; lines_left = 1 }
-    /^(failures:|test result:)/ { in_failure = 0 }
+    /^(FAIL|ERROR): test_/ { in_failure = 1; lines_left = 30 }
+    /^(failures:|test result:|Slowest test durations)/ { in_failure = 0 }
     in_failure && /^(Error: |thread .* panicked at )/ { lines_left = 8 }
     in_failure && NF && lines_left-- > 0 && printed++ < 30 { print }
     END { exit !printed }' "$results/$1.log" || tail -n 10 "$results/$1.log"
