@@ -16,6 +16,7 @@ from pods import ROOT, TIMEOUT_SECONDS, Manifest, Pod
 
 RESOURCES = "/apis/conclave.dev/v1alpha1/namespaces/coordination"
 CLUSTER = f"{RESOURCES}/conclaveclusters/orders"
+LOST_LEASE = "the lease could not be renewed in time"
 
 
 def now() -> str:
@@ -65,8 +66,9 @@ class Operated(ControlPlane):
 
     def run_operator(self, values: Manifest) -> None:
         """Installs or upgrades the chart, and runs its Deployment's container as its ServiceAccount."""
-        if self.operator:
-            self.operator.stop()
+        previous, self.operator = self.operator, None
+        if previous:
+            previous.stop()
         self.release("conclave", "conclave-operator", values)
         self.until("the CRDs are served", self._are_crds_served)
         spec = self.call("GET", "/apis/apps/v1/deployments")["items"][0]["spec"]["template"]["spec"]
@@ -105,6 +107,7 @@ class Operated(ControlPlane):
 
     def until(self, description: str, condition: Callable[[], object]) -> None:
         def act_and_check() -> object:
+            self._restart_operator_after_lost_lease()
             if self.has_cluster:
                 # The operator may delete a Pod at any time.
                 with contextlib.suppress(HTTPException):
@@ -112,6 +115,11 @@ class Operated(ControlPlane):
             return condition()
 
         super().until(description, act_and_check)
+
+    def _restart_operator_after_lost_lease(self) -> None:
+        """The operator exits if the machine stalls for some seconds, and relies on a restart. A crash gets none."""
+        if self.operator and not self.operator.is_running() and LOST_LEASE in self.operator.log.read_text():
+            self.operator.start()
 
     def _act_as_kubelet(self) -> None:
         pods = self.call("GET", "pods")["items"]
