@@ -324,8 +324,11 @@ pub(crate) async fn check_rejections(subject: &TestCluster) -> Result<()> {
         let rejected = response.err().map(|error| error.to_string()).unwrap_or_default();
         ensure!(rejected.contains(word), "{spec}: {rejected:?}");
     }
+
+    let minor: u32 = env!("CARGO_PKG_VERSION_MINOR").parse()?;
+    let too_new = format!("{}.{}.0", env!("CARGO_PKG_VERSION_MAJOR"), minor + 2);
     for (change, word) in
-        [(json!({ "storage": { "storageClassName": "other" } }), "class"), (json!({ "version": "0.9.0" }), "minor")]
+        [(json!({ "storage": { "storageClassName": "other" } }), "class"), (json!({ "version": too_new }), "minor")]
     {
         let rejected = subject.change(change.clone()).await.err().map(|error| error.to_string()).unwrap_or_default();
         ensure!(rejected.contains(word), "{change}: {rejected:?}");
