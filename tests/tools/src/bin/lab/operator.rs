@@ -85,11 +85,15 @@ struct OperatorRun {
 
 impl OperatorRun {
     fn begin(&self) -> Result<Process> {
+        // The load can keep every core busy. An operator of normal priority would then nearly always be killed before
+        // its first step.
+        let mut command = Command::new("nice");
+        command.args(["-n", "-15", "conclave-operator"]);
+
         // Reuse the name, so that the next process already holds the lease.
-        let mut command = Command::new("conclave-operator");
         command.args(["run", "--name", "lab"]).env("KUBECONFIG", &self.config).stdin(Stdio::null());
         command.stdout(self.output.try_clone()?).stderr(self.output.try_clone()?);
-        Process::spawn(&mut command).context("conclave-operator is not on the path")
+        Process::spawn(&mut command).context("cannot start the operator")
     }
 
     /// Kills the operator after a random number of writes or a random delay, so that it eventually crashes between
