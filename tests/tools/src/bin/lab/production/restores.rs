@@ -26,7 +26,7 @@ pub(super) async fn etcd_snapshot(release: &Release, state: &Path) -> Result<()>
     let save = format!("--user=root:from-etcd snapshot save {}/snapshot.db", dir.display());
     // Enabling authentication locks the writer out, so the snapshot must hold all its writes.
     for arguments in ["user add root:from-etcd", "auth enable", &save] {
-        run(&format!("etcdctl --endpoints={} --command-timeout=1m {arguments}", etcd.url()))?;
+        run(&format!("etcdctl --endpoints={} --dial-timeout=1m --command-timeout=1m {arguments}", etcd.url()))?;
     }
     let writes = writer.acknowledged();
     drop((writer, etcd));
